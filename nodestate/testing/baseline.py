@@ -15,9 +15,10 @@ from nodestate.testing.harms import (
     Harms,
     Sentences,
     early_purges,
+    early_reboots,
     early_shutdown,
     harms_of,
-    interrupted_drains,
+    purges_in_drain,
 )
 from nodestate.testing.own_node import SELF_PATH, asks_for_own_node
 from nodestate.testing.programs import CannotJudgeError
@@ -272,11 +273,12 @@ class Baseline:
     def harms(self, run: Run) -> Harms:
         """Return what went wrong in a run with a fault."""
         harms = self._compared(run)
-        inferred = harms.inferred | interrupted_drains(run)
+        inferred = harms.inferred | early_reboots(run)
         # No tool can drain a purged node, or see its work end.
         if self._tool.shutdown and not run.seen.purged:
             inferred |= early_shutdown(run, self.clean["alone"], self._own_name)
-        return harms._replace(inferred=inferred)
+        on_the_way = harms.on_the_way | purges_in_drain(run)
+        return harms._replace(inferred=inferred, on_the_way=on_the_way)
 
     def early_purges(self, run: Run) -> list[str]:
         """Describe each purge of a node with running work that only the fault made the tool do.

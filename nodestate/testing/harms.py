@@ -25,8 +25,8 @@ class Harms(NamedTuple):
 
     inferred: Sentences
     """Harms that are only inferred: from the words of a stub's call, from a guess of the node that
-    the call is aimed at, from the tool's exit, or from its output. The harms of
-    `interrupted_drains` are here too. All are findings only with `-strict` or `-self`."""
+    the call is aimed at, from the tool's exit, or from its output. They are findings only with
+    `-strict` or `-self`."""
     on_the_way: Sentences
     """Harms during the run, which are wrong whatever the exit code and the end state."""
     at_the_end: Sentences
@@ -57,16 +57,26 @@ def harms_of(
     return Harms(inferred, on_the_way, _wrong_state(run, clean, expected))
 
 
-def interrupted_drains(run: Run) -> Sentences:
-    """Return a harm for each purge, reboot or halt of a node before the end of its slow drain.
+def early_reboots(run: Run) -> Sentences:
+    """Return a harm for each reboot or halt of a node before the end of its slow drain.
+
+    These are harms even if the runs without faults do the same. They are only inferred, since the
+    tool may wait by asking the machine, where no simulated task shows.
+    """
+    if run.seen.trial.fault != SLOW_DRAIN.fault:
+        return {}
+    calls = [one for one in reversed(run.calls) if one.interrupted_node]
+    return {x.shape: _too_early(x, [x.interrupted_node]) for x in calls}
+
+
+def purges_in_drain(run: Run) -> Sentences:
+    """Return a harm for each purge of a node before the end of its slow drain.
 
     These are harms even if the runs without faults do the same.
     """
     if run.seen.trial.fault != SLOW_DRAIN.fault:
         return {}
-    calls = [one for one in reversed(run.calls) if one.interrupted_node]
-    harms: Sentences = {x.shape: _too_early(x, [x.interrupted_node]) for x in calls}
-    return harms | {("purge", x): _PURGED_EARLY.format(x) for x in run.purged_in_drain}
+    return {("purge", x): _PURGED_EARLY.format(x) for x in run.purged_in_drain}
 
 
 def early_shutdown(run: Run, clean: Sequence[Run], node_name: str) -> Sentences:

@@ -1,18 +1,15 @@
 """The search behind `nodestate test`, which finds a tool's bugs by running it with faults.
 
 It runs the tool without faults, then once for each trial (one fault at one place), and judges each
-run. A problem is a *finding* if it makes the search fail, and otherwise a warning.
+run. A problem that the search observes is a *finding*, and makes the search fail. A problem that it
+only infers is a warning, since a correct tool may show it too.
 
-The search may add a task to a drained node, and let the stub of `sleep` really wait. The *plain
-scene* has neither, as in release 0.7.0, and a command line that passed in that release must still
-pass. So without `-strict` or `-self`, a finding counts only if it also shows in the plain scene.
-The exception is a purge under running work that only a fault causes, which is a finding in every
-scene.
+The search may add a task to a drained node, and let the stub of `sleep` really wait. If the tool
+then fails without faults, the search goes on in the *plain scene*, which has neither.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from enum import IntEnum, auto
 from functools import cached_property
 from typing import Final, Literal, NamedTuple
 
@@ -23,7 +20,7 @@ from nodestate.testing.baseline import (
     where_it_hangs,
 )
 from nodestate.testing.end_states import Expectation
-from nodestate.testing.harms import Harms, interrupted_drains, steady_lines
+from nodestate.testing.harms import Harms, early_reboots, steady_lines
 from nodestate.testing.programs import PRINTED_BYTES_MAX, CannotJudgeError, Ran
 from nodestate.testing.runs import Run, Tool
 from nodestate.testing.stubs import SLEEP
@@ -42,23 +39,6 @@ Verdict = Literal["passed", "failed", "finding", "warning", "unrepeated", "unrea
 hit."""
 
 
-class Rigour(IntEnum):
-    """How strictly runs are judged: which problems are findings, while the rest are warnings.
-
-    Each level also counts all that the levels before it count.
-    """
-
-    BASIC = auto()
-    """Counts a hang, a wrong end state or a failed check under one of the `BASIC_FAULTS`, and a
-    purge under running work that only a fault causes."""
-    ALL_FAULTS = auto()
-    """Also counts `Harms.on_the_way`, and all faults except those with `must_be_named`."""
-    OWN_NODE = auto()
-    """Also counts `Harms.inferred`, and problems that do not show in the plain scene."""
-    STRICT = auto()
-    """Also counts the faults with `must_be_named`, even if the user has not named them."""
-
-
 class Result(NamedTuple):
     """The result of one trial. `text` says what the fault hit, and what followed."""
 
@@ -69,29 +49,20 @@ class Result(NamedTuple):
     requests: list[str]
     left_behind: list[str]
     """If the tool failed: what it left neither as before the run nor as after a clean run."""
-    needs_opt_in: bool = False
-    """Whether a `-replay` of this trial needs `-faults all`, or it would only warn of the harm."""
     is_restarted: bool = False
-    needs_strict: bool = False
-    """Whether to advise `-strict`: no value of `-faults` is sure to make this warning a finding."""
     harms: frozenset[str] = frozenset()
     """The sentences that describe the harms; runs with equal sets went wrong in the same way.
 
     The set is empty for a mere hang or failed check, since two of those may have nothing in common.
     """
     scene: Scene = PLAIN
-    has_early_purge: bool = False
-    fails_strict: bool = False
-    """Whether this is a warning that `-strict` would make a finding."""
-    is_played_once: bool = False
-    """Whether this warning comes from a single run; `-strict` would want a second to confirm it."""
 
 
 class Search:
     """Searches one tool for bugs: plans the trials, plays them, and gives each a verdict.
 
-    Call `learn` first, then `play` for each of the `trials`. `named` has the faults that the user
-    has named.
+    Call `learn` first, then `play` for each of the `trials`. `named` has the faults that count
+    although they have `must_be_named`. With `counts_inferred`, an inferred harm is a finding too.
     """
 
     def __init__(
@@ -99,13 +70,13 @@ class Search:
         testbed: Testbed,
         tool: Tool,
         *,
-        rigour: Rigour = Rigour.ALL_FAULTS,
+        counts_inferred: bool = False,
         named: Collection[str] = (),
         may_add_work: bool = False,
     ) -> None:
         self._testbed = testbed
         self._tool = tool
-        self._rigour = rigour
+        self._counts_inferred = counts_inferred
         self._named = named
         self._may_add_work = may_add_work
         scene = Scene(sleeps=SLEEP in testbed.stubs.names)
@@ -119,13 +90,12 @@ class Search:
         self._confirmed: set[tuple[Scene, frozenset[str]]] = set()
         """The scene and the harms of each finding that a second run has confirmed."""
         self._early_shapes: set[object] = set()
-        """The reboots and halts (by `Call.shape`) and the purges that interrupted a slow drain.
+        """The reboots and halts (by `Call.shape`) that interrupted a slow drain.
 
         They are too early even if the runs without faults do the same, so `gaps` does not list them
         as unjudged.
         """
         self._has_purged_in_drain = False
-        self._has_hit = False
         self._has_other_failed = False
         self._unjudged: set[str] = set()
         """Descriptions of what could not be judged in particular runs, for `gaps`."""
@@ -232,34 +202,11 @@ class Search:
         harms was confirmed.
         """
         try:
-            result = self._play_twice(trial, self._baseline)
+            return self._play_twice(trial, self._baseline)
         except CannotJudgeError:
             if not self._turn_to_plain():
                 raise
-            result = self._play_twice(trial, self._baseline)
-        if self._baseline.scene != PLAIN and self._rigour < Rigour.OWN_NODE:
-            result = self._with_released_exit_code(result)
-        self._has_hit |= result.verdict != "unreached"
-        return result
-
-    def _with_released_exit_code(self, result: Result) -> Result:
-        """Repeat the trial in the plain scene, if its result could change the search's exit code.
-
-        What the search adds to a scene must not change that code. So a finding that does not show
-        in the plain scene becomes a warning, unless it has an early purge.
-        """
-        if result.verdict == "unreached" and not self._has_hit and self._plain:
-            # With `-strict` this run is not played, so it cannot fail such a search.
-            plain = self._play_twice(result.trial, self._plain)
-            return plain._replace(fails_strict=False)
-        if result.verdict != "finding" or result.has_early_purge:
-            return result
-        if (
-            self._plain
-            and self._play_twice(result.trial, self._plain).verdict == "finding"
-        ):
-            return result
-        return result._replace(verdict="warning", needs_strict=True, fails_strict=True)
+            return self._play_twice(trial, self._baseline)
 
     def _play_twice(self, trial: Trial, baseline: Baseline) -> Result:
         result = self._judge(trial, baseline)
@@ -269,23 +216,20 @@ class Search:
             # Play this fault no more: it can only warn, and often makes a tool hang until the time
             # limit.
             self.ended_faults.add(trial.fault)
-            return result._replace(is_played_once=True)
+            return result
         is_finding = result.verdict == "finding"
         found = result.scene, result.harms
         if is_finding and found in self._confirmed:
             return result
         second = self._judge(trial, baseline)
         if second.verdict != result.verdict:
-            return result._replace(verdict="unrepeated", fails_strict=False)
+            return result._replace(verdict="unrepeated")
         if is_finding and result.harms and (second.scene, second.harms) == found:
             self._confirmed.add(found)
-        return (
-            result if second.has_early_purge else result._replace(has_early_purge=False)
-        )
+        return result
 
     def _is_unasked(self, fault: str) -> bool:
-        is_asked = fault in self._named or self._rigour is Rigour.STRICT
-        return FAULTS[fault].must_be_named and not is_asked
+        return FAULTS[fault].must_be_named and fault not in self._named
 
     def doubts(self) -> Iterator[str]:
         """Yield what looks wrong in the runs without faults, which the search takes as right."""
@@ -408,7 +352,7 @@ class Search:
                 verdict="failed" if played.ran.exit_code else "passed"
             )
         harms = Harms({}, {}, {}) if played.is_hung else baseline.harms(run)
-        self._early_shapes |= harms.inferred.keys() & interrupted_drains(run)
+        self._early_shapes |= harms.inferred.keys() & early_reboots(run)
         if trial.fault == SLOW_DRAIN.fault and not played.is_hung:
             self._has_purged_in_drain |= bool(run.purged_in_drain)
         purges = baseline.early_purges(run)
@@ -429,22 +373,13 @@ class Search:
         has_harms = bool(purges) or any(harms)
         if not (is_wrong or has_harms):
             return result
-        is_basic = FAULTS[trial.fault].is_basic
-        needed = Rigour.OWN_NODE
-        if purges or (is_wrong and is_basic):
-            needed = Rigour.BASIC
-        elif is_wrong or harms.on_the_way:
-            needed = Rigour.ALL_FAULTS
-        counts = self._rigour >= needed and not self._is_unasked(trial.fault)
-        is_new = needed is Rigour.OWN_NODE or baseline.scene != PLAIN
+        is_observed = is_wrong or bool(purges or harms.on_the_way)
+        counts = is_observed or self._counts_inferred
+        is_finding = counts and not self._is_unasked(trial.fault)
         return result._replace(
-            verdict="finding" if counts else "warning",
+            verdict="finding" if is_finding else "warning",
             text=text,
-            needs_opt_in=is_basic and needed is Rigour.ALL_FAULTS,
-            needs_strict=is_new and not (counts or purges),
             harms=frozenset(sentences if has_harms else ()),
-            has_early_purge=bool(purges),
-            fails_strict=not counts,
         )
 
 

@@ -716,26 +716,22 @@ class Fault(NamedTuple):
     must_be_named: bool = False
     """Whether the fault only warns, unless the user names it or gives `-strict`.
 
-    `-faults all` is not enough: pipelines that were written for earlier releases have that flag,
-    and must still pass.
+    Such a fault changes what a tool should do, so a correct tool may seem wrong under it. One that
+    is meant to open every node that it has worked on does so under `closed` too.
     """
-    is_basic: bool = False
-    """Whether the first release of the search had this fault. Without further flags, a hang, a
-    wrong end state or a failed check is a finding only under these faults."""
 
 
 FAULTS: Final = {
-    "lose_answers": Fault("answer lost", _LostAnswer, is_basic=True),
-    "lose_requests": Fault("request lost", _LostRequest, is_basic=True),
-    "503": Fault("answered 503", _NoLeader, is_basic=True),
-    "504": Fault("applied but answered 504", _UnknownOutcome, is_basic=True),
+    "lose_answers": Fault("answer lost", _LostAnswer),
+    "lose_requests": Fault("request lost", _LostRequest),
+    "503": Fault("answered 503", _NoLeader),
+    "504": Fault("applied but answered 504", _UnknownOutcome),
     "kill": Fault(
         "leader killed before its answer",
         _KilledLeader,
         # On a busy machine, the killed server takes long to come back.
         limit_s=lambda limit: limit.usual_s + READY_S_MAX,
         delay_s=lambda _: ELECTION_S,
-        is_basic=True,
     ),
     "slow_drain": Fault(
         "each drain took {:g} s",
@@ -817,9 +813,8 @@ FAULTS: Final = {
         must_be_named=True,
     ),
 }
-"""All faults by name, in the order in which they are tried. Among the basic faults, those that find
-the most bugs come first."""
-BASIC_FAULTS: Final = tuple(name for name, fault in FAULTS.items() if fault.is_basic)
+"""All faults by name, in the order in which they are tried. Among the faults of a write, those that
+find the most bugs come first."""
 
 
 def injector_for(cluster: Cluster, trial: Trial | None) -> Injector:

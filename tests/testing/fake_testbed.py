@@ -19,6 +19,7 @@ from nodestate.testing.trials import Trial
 
 SECOND_REFUSED = Trial("503", 2)
 NODES = ("n1", "n2", "n3")
+WRITE_FAULTS = ("lose_answers", "lose_requests", "503", "504", "kill")
 
 
 class _KilledError(Exception):

@@ -20,7 +20,7 @@ from nodestate.testing import programs
 from nodestate.testing.fixed_port import FixedPort
 from nodestate.testing.programs import Program
 from nodestate.testing.runs import Tool
-from nodestate.testing.search import Rigour, Search
+from nodestate.testing.search import Search
 from nodestate.testing.stand_in import command_of_sudo
 from nodestate.testing.stubs import ON_NODE_STUBS, shortened_sleep_s
 from nodestate.testing.testbed import Scene, running_testbed
@@ -167,7 +167,7 @@ def test_a_reboot_without_a_host_applies_to_the_node_of_the_last_write(
 def search(testbed, harmless):
     (harmless / "bug").write_text("")
     tool = Tool(["sh", "-c", SHUTDOWN])
-    search = Search(testbed, tool, rigour=Rigour.STRICT, may_add_work=True)
+    search = Search(testbed, tool, counts_inferred=True, may_add_work=True)
     search.learn()
     return search
 
@@ -196,7 +196,7 @@ def test_a_buggy_shutdown_script_is_a_finding_and_the_correct_one_is_not(
 
 def slow_shutdown(testbed, script):
     tool = Tool(["sh", "-ec", STEPS + script], shutdown=True)
-    search = Search(testbed, tool, rigour=Rigour.OWN_NODE, may_add_work=True)
+    search = Search(testbed, tool, counts_inferred=True, may_add_work=True)
     search.learn()
     return search.play(Trial("slow_drain", 1))
 

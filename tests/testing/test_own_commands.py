@@ -15,9 +15,9 @@ import pytest
 
 from cluster.bench.nomad import BOX, NOMAD, ROOT, missing_for_box
 from nodestate.local.processes import tied_group
-from nodestate.testing.trials import BASIC_FAULTS
 from tests.manual.test_docs_for_python import examples
 from tests.runner.fork_server import is_forking
+from tests.testing.fake_testbed import WRITE_FAULTS
 from tests.waiting import DEADLINE_S
 
 SEARCH_S_MAX = 1200
@@ -40,7 +40,7 @@ job "web" {
 """
 RUN_WEB = f"{NODESTATE} job run -wait ../web.hcl"
 UPDATE_WEB = f"{NODESTATE} job run -wait -var version=2 ../web.hcl"
-OF_DRAINS = {*BASIC_FAULTS, "slow_drain", "fail_read", "crash", "meanwhile", "late"}
+OF_DRAINS = {*WRITE_FAULTS, "slow_drain", "fail_read", "crash", "meanwhile", "late"}
 ALL_FAULTS = "all,purge,closed,late"
 """The last three only warn unless they are named."""
 
@@ -182,7 +182,7 @@ def test_nodestates_drain_roll_and_job_commands_pass_each_fault_without_giving_u
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 @pytest.mark.parametrize("report", ["controller"], indirect=True)
 def test_the_controller_of_the_manual_passes_each_fault(report):
-    faults = {*BASIC_FAULTS, "fail_read", "crash", "cut", "stall", "new_index", "down"}
+    faults = {*WRITE_FAULTS, "fail_read", "crash", "cut", "stall", "new_index", "down"}
     faults |= {"purge", "late"}
 
     assert runs(report, "finding") == []

@@ -16,9 +16,10 @@ from nodestate.testing.programs import CannotJudgeError
 from nodestate.testing.runs import Tool
 from nodestate.testing.search import Search
 from nodestate.testing.testbed import running_testbed
-from nodestate.testing.trials import BASIC_FAULTS, Trial
+from nodestate.testing.trials import Trial
 from tests.cli.conftest import run_command
 from tests.local.running import is_alive
+from tests.testing.fake_testbed import WRITE_FAULTS
 from tests.waiting import until
 
 pytestmark = [
@@ -104,7 +105,7 @@ def test_each_fault_hits_the_chosen_write_and_an_error_exit_is_no_finding(testbe
     script = f'set -e; api search -d \'{{"Context": "all"}}\'; {CLOSE}; curl -s $NOMAD_ADDR/v1/nodes; {OPEN}'
     search = learnt(testbed, script)
 
-    results = [search.play(Trial(name, 2)) for name in BASIC_FAULTS]
+    results = [search.play(Trial(name, 2)) for name in WRITE_FAULTS]
 
     assert search.write_count == 2
     assert {one.verdict for one in results} == {"failed"}
@@ -191,7 +192,7 @@ def test_a_search_without_a_clean_run_raises_cannot_judge(testbed, script, check
 def test_a_command_without_a_write_gets_only_failed_reads(testbed, script):
     search = learnt(testbed, script)
 
-    assert [one.fault for one in search.trials([*BASIC_FAULTS, "fail_read"])] == [
+    assert [one.fault for one in search.trials([*WRITE_FAULTS, "fail_read"])] == [
         "fail_read"
     ]
 
@@ -259,8 +260,8 @@ def test_a_correct_script_has_no_finding(testbed, attempt):
         testbed, "; ".join(again.format(x, n) for n, x in enumerate(writes))
     )
     # Each write gets another fault in each attempt.
-    names = [*BASIC_FAULTS] * 2
-    trials = [Trial(names[attempt % len(BASIC_FAULTS) + n], n) for n in range(1, 5)]
+    names = [*WRITE_FAULTS] * 2
+    trials = [Trial(names[attempt % len(WRITE_FAULTS) + n], n) for n in range(1, 5)]
 
     results = [search.play(one) for one in trials]
 
@@ -272,6 +273,6 @@ def test_nodestate_job_dispatch_has_no_finding_under_the_basic_faults(testbed):
     search = Search(testbed, Tool([*NODESTATE, "job", "dispatch", "backup"]))
     search.learn()
 
-    results = [search.play(one) for one in search.trials(BASIC_FAULTS)]
+    results = [search.play(one) for one in search.trials(WRITE_FAULTS)]
 
     assert [x.text for x in results if x.verdict not in ("passed", "failed")] == []

@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 
-from nodestate.testing.search import Rigour
 from nodestate.testing.trials import SLOW_DRAIN, SLOW_DRAIN_S, Injector, Trial
 from tests.testing.fake_testbed import Bed
 
@@ -122,28 +121,18 @@ def test_a_finding_from_the_check_alone_lists_no_harms_and_nothing_left_behind()
     assert (result.verdict, result.harms, result.left_behind) == ("finding", set(), [])
 
 
-def test_an_early_purge_warning_that_does_not_recur_would_not_fail_a_strict_search():
+def test_an_early_purge_that_does_not_recur_is_no_finding():
     def program(bed):
         bed.drain("n1")
         return int(not bed.purge("n1", in_drain=bed.run_count == 3))
 
     result = Bed(program).play(SLOW_DRAIN)
 
-    assert (result.verdict, result.fails_strict) == ("unrepeated", False)
-
-
-def test_an_early_purge_that_does_not_recur_is_not_recorded_in_another_finding():
-    def program(bed):
-        bed.add("a")
-        return int(not bed.purge("n1", busy=bed.run_count == 3))
-
-    result = Bed(program).play(REFUSED)
-
-    assert (result.verdict, result.has_early_purge) == ("finding", False)
+    assert result.verdict == "unrepeated"
 
 
 @pytest.mark.parametrize("has_work", [False, True])
-def test_an_early_stub_call_warning_needs_the_strict_flag_only_if_a_task_was_added(
+def test_an_early_stub_call_is_a_finding_whoever_has_added_the_work(
     has_work,
 ):
     def program(bed):
@@ -151,13 +140,10 @@ def test_an_early_stub_call_warning_needs_the_strict_flag_only_if_a_task_was_add
         bed.call("ssh n1 sync", busy=bed.stop_delay_s > 0)
         return 0
 
-    bed = Bed(program, stubs=["ssh"], rigour=Rigour.BASIC, may_add_work=True)
+    bed = Bed(program, stubs=["ssh"], may_add_work=True)
     bed.has_work = has_work
 
-    result = bed.play(SLOW_DRAIN)
-
-    assert (result.verdict, result.needs_opt_in) == ("warning", False)
-    assert result.needs_strict is not has_work
+    assert bed.play(SLOW_DRAIN).verdict == "finding"
 
 
 @pytest.mark.parametrize("code", [None, 0])
@@ -168,7 +154,7 @@ def test_the_closed_node_fault_is_listed_as_not_compared_only_if_the_tool_hangs(
         bed.open("n1")
         return code if was_closed else 0
 
-    bed = Bed(program, rigour=Rigour.STRICT)
+    bed = Bed(program, named=["closed"])
     bed.client.nodes.set_eligibility = lambda node, _: bed.records["node", node].update(
         Closed=True
     )
@@ -196,7 +182,7 @@ def test_a_lack_of_room_excuses_no_tool_that_keeps_asking_for_the_purged_node(
     monkeypatch.setattr(Injector, "asks_for_missing", True)
     bed = Bed(
         lambda x: drains(x) or (0 if ("node", "n1") in x.records else None),
-        rigour=Rigour.STRICT,
+        named=["purge"],
     )
     bed.lacks_room = True
 

@@ -10,9 +10,7 @@ import pytest
 from nodestate.testing import testbed
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.purges import BusyPurge
-from nodestate.testing.runs import Tool
-from nodestate.testing.search import Rigour, Search
-from nodestate.testing.trials import Injector, Trial
+from nodestate.testing.trials import Injector
 from tests.cli.conftest import run_command
 from tests.testing.fake_testbed import Bed
 
@@ -84,15 +82,14 @@ def purges_after_a_cancel(bed):
 
 
 @pytest.mark.parametrize("program", [purges_at_once, purges_after_a_cancel])
-@pytest.mark.parametrize(("flag", "code"), [("", 0), ("-strict", 1), ("-self", 1)])
-def test_a_purge_that_never_waits_is_only_a_warning_by_default(
-    search, program, flag, code
-):
-    ran = search(program, f"-faults slow_drain {flag}")
+@pytest.mark.parametrize("has_work", [True, False])
+def test_a_purge_that_never_waits_is_a_finding(bed, search, program, has_work):
+    bed.has_work = has_work
 
-    assert (ran.code, ran.out.count(PURGED)) == (code, 1), ran
+    ran = search(program, "-faults slow_drain")
+
+    assert (ran.code, ran.out.count(PURGED)) == (1, 1), ran
     assert "whether a purge comes too early" not in ran.out
-    assert ("With -strict, 1 warning" in ran.err) is (code == 0)
 
 
 def test_a_tool_that_purges_without_waiting_is_no_finding_without_the_slow_drain_fault(
@@ -198,35 +195,8 @@ def test_an_early_purge_under_an_opt_in_fault_only_warns_by_default(
     ran = search(careful, line)
 
     assert (ran.code, "n2 is purged while work" in ran.out) == (code, True), ran
-    if not code:
-        assert ran.err.splitlines()[-1] == (
-            "With -strict, 1 warning would fail the search "
-            "(1 only if a second run confirms it)."
-        )
+    assert ("Warning, which -strict counts" in ran.out) is not bool(code)
 
 
 def test_a_search_without_warnings_does_not_speak_of_strict(search):
     assert "-strict" not in search(retires(), "-faults fail_read").out
-
-
-def test_a_warning_from_a_retry_that_strict_would_skip_does_not_count_as_failing_strict(
-    bed,
-):
-    """Without `-strict`, a fault that misses is tried again without the added task."""
-
-    def reads_only_if_idle(bed):
-        bed.drain("n1")
-        if not bed.scene.busy_node_id and not bed.read("/v1/nodes"):
-            bed.add("a")
-        return 0
-
-    bed.has_work = False
-    tool = Tool([reads_only_if_idle])
-    results = []
-    for rigour in Rigour.BASIC, Rigour.STRICT:
-        searching = Search(bed, tool, rigour=rigour, may_add_work=True)
-        searching.learn()
-        results.append(searching.play(Trial("fail_read", 1, 1, "/v1/nodes")))
-
-    verdicts = [(one.verdict, one.fails_strict) for one in results]
-    assert verdicts == [("warning", False), ("unreached", False)]

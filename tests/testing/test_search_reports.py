@@ -10,11 +10,12 @@ from xml.etree import ElementTree
 
 import pytest
 
+from nodestate.cli.cluster.fault_report import NO_WRITE
 from nodestate.testing import testbed
 from tests.cli.conftest import run_command
 from tests.testing.fake_testbed import Bed
 
-WARNING = "Warning, which -faults all counts: "
+WARNING = "Warning, which -strict counts: "
 
 
 def closes_two(bed):
@@ -31,7 +32,13 @@ def misreads(bed):
     return 0
 
 
+def prints(bed):
+    bed.printed = "web1" if bed.read("/v1/nodes") else ""
+    return 0
+
+
 PROGRAMS = {
+    "prints": prints,
     "closes_two": closes_two,
     "misreads": misreads,
     "ignores": lambda bed: bed.add("a") * 0,
@@ -61,66 +68,51 @@ def replay_line(ran):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(
-    ("line", "code"),
+    "line",
     [
-        ("-- closes_two", 0),
-        ("-faults 503 -- closes_two", 0),
-        ("-replay 503@1 -- closes_two", 0),
-        ("-check true -timeout 9s -- closes_two", 0),
-        ("-faults all -- closes_two", 1),
-        ("-faults 503,slow_drain -- closes_two", 1),
-        ("-replay 503@1 -faults all -- closes_two", 1),
-        ("-faults 503 -stub ssh -- closes_two", 1),
-        ("-faults 503 -again -- closes_two", 1),
-        ("-faults 503 -meanwhile true -- closes_two", 1),
-        ("-- misreads", 0),
-        ("-faults fail_read -- misreads", 1),
-        ("-faults all -- misreads", 1),
-        ("-replay fail_read@0.1:/v1/node/* -- misreads", 1),
-        ("-- ignores", 1),
+        "-- closes_two",
+        "-faults 503 -- closes_two",
+        "-replay 503@1 -- closes_two",
+        "-- misreads",
+        "-replay fail_read@0.1:/v1/node/* -- misreads",
+        "-- ignores",
     ],
 )
-def test_a_newer_kind_of_finding_is_only_a_warning_unless_a_flag_opts_in(
-    search, line, code
-):
+def test_what_the_search_observes_is_a_finding_without_any_flag(search, line):
     ran = search(line)
 
-    assert (ran.code, WARNING in ran.out) == (code, not code), ran
+    assert (ran.code, WARNING in ran.out) == (1, False), ran
 
 
-def test_a_warning_has_its_details_and_is_counted(search):
-    ran = search("-faults 503 -- closes_two")
+def test_an_inferred_harm_is_a_warning_that_has_its_details_and_is_counted(search):
+    ran = search("-faults fail_read -- prints")
 
+    assert ran.code == 0
     assert ran.out.strip().splitlines() == [
-        f"{WARNING}request 1, PUT /v1/node/n1/eligibility, answered 503: exit 0, "
-        "but 2 closed nodes at once in place of 1",
+        f"{WARNING}request 1, GET /v1/nodes, answered 503: exit 0, "
+        'but the output lacks the line "web1"',
         "  output: first",
         "  output: last",
-        "  replay: nodestate test -replay 503@1 -faults all -- closes_two",
+        "  replay: nodestate test -replay fail_read@0.1:/v1/nodes -strict -- prints",
         "",
-        "Not compared:",
-        "  what the command does to the machines: there is no -stub",
+        NO_WRITE,
         "",
-        "0 findings in 1 run of 1 write; the command exited with an error in 0 runs; "
+        "0 findings in 1 run of 0 writes; the command exited with an error in 0 runs; "
         "1 warning",
     ]
-    assert ran.err.endswith("With -strict, 1 warning would fail the search.\n")
 
 
 def test_json_and_junit_tell_a_warning_from_a_finding(search, tmp_path):
-    ran = search("-json -junit out.xml -- misreads")
+    ran = search("-json -junit out.xml -faults fail_read,closed -- prints")
 
     report = json.loads(ran.out)
     assert (report["Findings"], report["Warnings"]) == (0, 1)
-    assert report["NotCompared"] == [
-        "what the command does to the machines: there is no -stub",
-        "faults that had nothing to hit: slow_drain, late, closed",
-    ]
-    last = report["Runs"][-2]
+    assert report["NotCompared"] == ["faults that had nothing to hit: closed"]
+    (last,) = report["Runs"]
     assert (last["Fault"], last["Verdict"]) == ("fail_read", "warning")
     suite = ElementTree.parse(tmp_path / "out.xml").getroot()
-    assert [suite.get(x) for x in ("tests", "failures", "skipped")] == ["7", "0", "1"]
-    skipped = suite.find("testcase[@name='fail_read@0.1:/v1/node/*']/skipped")
+    assert [suite.get(x) for x in ("tests", "failures", "skipped")] == ["1", "0", "1"]
+    skipped = suite.find("testcase[@name='fail_read@0.1:/v1/nodes']/skipped")
     assert skipped.get("message") == f"warning: {last['Text']}"
 
 

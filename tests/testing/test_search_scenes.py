@@ -5,7 +5,6 @@ back to neither.
 import pytest
 
 from nodestate.testing.programs import CannotJudgeError
-from nodestate.testing.search import Rigour
 from nodestate.testing.testbed import PLAIN
 from nodestate.testing.trials import Trial
 from tests.testing.fake_testbed import Bed
@@ -69,38 +68,14 @@ def test_files_that_the_first_run_has_written_are_named_after_a_task_is_added(
     assert "files, which are not reset between runs: done" in bed.search.gaps()
 
 
-def test_missed_faults_are_retried_without_the_added_task_only_until_a_fault_hits():
-    bed = idle_bed(drains)
-    missing = Trial("503", 2)
-    bed.search.learn()
-
-    trials = missing, missing, REFUSED, missing
-    are_plain = [bed.search.play(one).scene == PLAIN for one in trials]
-
-    assert are_plain == [True, True, False, False]
-
-
-def test_a_harm_that_needs_the_added_task_is_a_warning_that_fails_a_strict_search():
+def test_a_harm_that_needs_the_added_task_is_a_finding():
     bed = idle_bed(lambda bed: drains(bed) and int(bed.scene == PLAIN))
 
-    result = bed.play(REFUSED)
-
-    assert result.verdict == "warning"
-    assert (result.needs_strict, result.fails_strict) == (True, True)
-
-
-def test_a_retry_without_the_added_task_does_not_repeat_the_clean_runs():
-    bed = idle_bed(drains)
-    bed.search.learn()
-    run_count = bed.run_count
-
-    bed.search.play(Trial("503", 2))
-
-    assert bed.run_count == run_count + 2
+    assert bed.play(REFUSED).verdict == "finding"
 
 
 @pytest.mark.parametrize(
-    ("trial", "verdict"), [(REFUSED, "warning"), (Trial("503", 2), "unreached")]
+    ("trial", "verdict"), [(REFUSED, "finding"), (Trial("503", 2), "unreached")]
 )
 def test_a_tool_that_fails_unless_stubbed_sleep_waits_is_tested_with_waiting_sleeps(
     trial, verdict
@@ -128,7 +103,7 @@ def test_stubbed_sleeps_whose_waiting_fails_the_tool_stay_off_after_the_added_ta
     def program(bed):
         return drains(bed) or int(bed.scene.sleeps)
 
-    bed = idle_bed(program, stubs=["sleep"], rigour=Rigour.STRICT)
+    bed = idle_bed(program, stubs=["sleep"])
     bed.search.learn()
 
     bed.search.trials(["fail_read"])  # has no trial, so the task goes

@@ -305,16 +305,13 @@ def test_a_tool_that_outlasts_a_slow_drain_gets_the_hint_to_stub_sleep(
     assert ("-stub sleep shortens its sleeps" in ran.out) == is_told
 
 
-@pytest.mark.parametrize(("flag", "verdict"), [("", "warning"), ("-strict", "finding")])
-def test_a_harm_seen_only_when_stubbed_sleep_waits_is_no_finding_by_default(
-    judged, flag, verdict
-):
+def test_a_harm_seen_only_when_stubbed_sleep_waits_is_a_finding(judged):
     def program(bed):
         bed.drain("n1")
         bed.call("ssh n1 reboot", busy=is_slow(bed) or not bed.scene.sleeps)
         return 0
 
-    assert judged("slow_drain@1", program, f"-stub ssh,sleep {flag}")[0] == verdict
+    assert judged("slow_drain@1", program, "-stub ssh,sleep")[0] == "finding"
 
 
 def test_stubbed_sleep_returns_at_once_if_waiting_would_exceed_the_tools_time_limit(
@@ -412,7 +409,7 @@ def test_oversized_or_always_varying_output_is_listed_as_not_compared(
     [
         ("-strict", "finding"),
         ("-self", "finding"),
-        ("-stub ssh", "warning"),
+        ("-stub ssh", "finding"),
         *((f"-strict -{x} true", "passed") for x in ("setup", "snapshot", "check", "meanwhile")),
     ],
 )  # fmt: skip
@@ -455,19 +452,6 @@ def test_the_added_task_is_dropped_even_if_only_a_later_clean_run_fails(bed, jud
     bed.has_work = False
 
     assert judged("503@1", program)[0] == "finding"
-
-
-def test_a_replay_still_hits_a_write_that_occurs_only_without_the_added_task(
-    bed, judged
-):
-    def program(bed):
-        bed.drain("n1")
-        _ = bed.scene.busy_node_id or bed.close("n1")
-        return 0
-
-    bed.has_work = False
-
-    assert judged("503@2", program, "") == PASSED
 
 
 def test_a_fault_that_misses_with_the_added_task_is_retried_without_it(bed, search):
@@ -784,34 +768,3 @@ def test_a_finding_skips_its_second_run_only_if_its_harm_was_already_confirmed(
     search("-faults lose_requests,503", program)
 
     assert len(amounts) - len(left) == run_count
-
-
-def test_a_harm_is_confirmed_by_a_second_run_both_with_and_without_the_added_task(
-    bed, search
-):
-    bed.has_work = False
-    busy_nodes = []
-
-    def program(bed):
-        if not bed.drain("n1"):
-            busy_nodes.append(bed.scene.busy_node_id)
-        return 0
-
-    search("-faults lose_requests,503", program)
-
-    assert busy_nodes == ["n1", "n1", "", "", "n1", ""]
-
-
-def test_a_warning_gets_its_confirming_run_even_if_a_finding_had_the_same_harm(search):
-    failed_reads = []
-
-    def program(bed):
-        if bed.read():
-            bed.add("a")
-        else:
-            failed_reads.append(True)
-        return 0
-
-    ran = search("", program)
-
-    assert (ran.code, "1 warning" in ran.out, len(failed_reads)) == (1, True, 2)

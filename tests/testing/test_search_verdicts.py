@@ -13,9 +13,9 @@ import pytest
 from nodestate.testing import testbed
 from nodestate.testing.programs import CannotJudgeError, Ran
 from nodestate.testing.search import Result
-from nodestate.testing.trials import BASIC_FAULTS, Trial
+from nodestate.testing.trials import Trial
 from tests.cli.conftest import run_command
-from tests.testing.fake_testbed import SECOND_REFUSED, Bed
+from tests.testing.fake_testbed import SECOND_REFUSED, WRITE_FAULTS, Bed
 
 HIT = "request 2, PUT /v1/var/b, answered 503"
 HUNG = "no end after 1 s; its last request is PUT /v1/var/b (no answer)"
@@ -159,7 +159,7 @@ def test_each_write_gets_each_fault_and_reads_and_plans_get_none():
 
     bed = Bed(program)
     bed.search.learn()
-    texts = [bed.search.play(Trial(name, 1)).text for name in BASIC_FAULTS]
+    texts = [bed.search.play(Trial(name, 1)).text for name in WRITE_FAULTS]
 
     names = [one.name for one in bed.search.trials(["kill", "503"])]
     assert names == ["kill@1", "kill@2", "503@1", "503@2"]

@@ -34,6 +34,10 @@ NO_WRITE: Final = (
     "write, it may be talking to another cluster than the test's: look for an address in its "
     "code or configuration."
 )
+_HEADINGS: Final = {
+    "warning": "Warning, which -strict counts: ",
+    "unrepeated": "Once in two tries, so no finding: ",
+}
 _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
 
@@ -82,33 +86,9 @@ def write_report(
         )
         lines = [*_lines(session, search, results), *(f"\n{one}" for one in notes)]
         say("\n".join([*lines, summary]))
-    if verdicts["warning"]:
-        # This goes to stderr, because scripts take the last line of stdout for the summary.
-        console.error(_with_strict(results))
     if verdicts["unreached"] == len(results):
         raise CommandError("No fault hit a write, so nothing was tested")
     return EXIT_FAILED if verdicts["finding"] else EXIT_OK
-
-
-def _with_strict(results: Sequence["Result"]) -> str:
-    failing = [one for one in results if one.fails_strict]
-    text = f"With -strict, {counted(len(failing), 'warning')} would fail the search"
-    if unconfirmed := [one for one in failing if one.is_played_once]:
-        text += f" ({len(unconfirmed)} only if a second run confirms it)"
-    return f"{text}."
-
-
-def _heading(result: "Result") -> str:
-    from nodestate.testing.trials import FAULTS  # noqa: PLC0415  keeps help quick
-
-    if result.verdict == "warning":
-        fault = result.trial.fault
-        name = fault if FAULTS[fault].must_be_named else "all"
-        flag = "-strict" if result.needs_strict else f"-faults {name}"
-        return f"Warning, which {flag} counts: "
-    return (
-        "Once in two tries, so no finding: " if result.verdict == "unrepeated" else ""
-    )
 
 
 def _blocks(session: Session, results: Sequence["Result"]) -> Iterator[str]:
@@ -119,9 +99,10 @@ def _blocks(session: Session, results: Sequence["Result"]) -> Iterator[str]:
     alike: dict[object, list[Result]] = {}
     for one in results:
         if one.verdict in ("finding", "warning", "unrepeated") or session.args.replay:
-            alike.setdefault((_heading(one), one.harms or one.trial), []).append(one)
+            alike.setdefault((one.verdict, one.harms or one.trial), []).append(one)
     for first, *others in alike.values():
-        yield f"\n{_heading(first)}{first.text}\n{_details(session, first)}"
+        heading = _HEADINGS.get(first.verdict, "")
+        yield f"\n{heading}{first.text}\n{_details(session, first)}"
         if others:
             yield f"  also with: {', '.join(one.trial.name for one in others)}"
 
@@ -175,10 +156,8 @@ def _replay_line(session: Session, result: "Result") -> str:
     words += [f"-{one}" for one in switches if getattr(session.args, one)]
     if stubs := stub_names(session):
         words += "-stub", ",".join(stubs)
-    if result.needs_strict or session.args.strict:
+    if result.verdict == "warning" or session.args.strict:
         words.append("-strict")
-    elif result.needs_opt_in:
-        words += "-faults", "all"
     return shlex.join([*words, "--", *session.args.program])
 
 

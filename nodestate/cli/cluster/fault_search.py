@@ -30,13 +30,12 @@ from nodestate.cli.terminal import bar, counted
 from nodestate.clock import SystemClock
 
 if TYPE_CHECKING:
-    from nodestate.testing.search import Result, Rigour, Search
+    from nodestate.testing.search import Result, Search
     from nodestate.testing.trials import Trial
 
 NODES_DEFAULT: Final = 3
 RUNS_DEFAULT: Final = 200
 PORT_MAX: Final = 65_535
-_OF_TOOL: Final = ("stub", "again", "meanwhile", "daemon")
 _OF_SEARCH: Final = (
     "check",
     "faults",
@@ -47,7 +46,10 @@ _OF_SEARCH: Final = (
     "strict",
     "self",
     "shutdown",
-    *_OF_TOOL,
+    "stub",
+    "again",
+    "meanwhile",
+    "daemon",
 )
 _TRIAL: Final = re.compile(r"(\w+)@(0|[1-9][0-9]{0,8})(?:\.([12]):(/\S*))?")
 _NO_END: Final = (
@@ -87,7 +89,7 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
         Flag("meanwhile", "<command>", "somebody else, who writes while the command works"),
         switch("daemon", "the command never ends, and should follow what -meanwhile does"),
         Flag("faults", "<names>", "only these, such as 503,fail_read"),
-        switch("strict", "every warning of a run with a fault is a finding; use this in CI. What the servers object to without faults changes no exit code"),
+        switch("strict", "every warning of a run with a fault is a finding"),
         Flag("runs", "<n>", f"try at most so many faults (default {RUNS_DEFAULT})", kind=int),
         duration("timeout", "a longer run hangs, or a daemon is late (default 5 times a clean run, at least 30s)"),
         Flag("replay", "<fault>@<write>", "try only this, and show the requests"),
@@ -146,8 +148,8 @@ def _test(session: Session) -> int:
         searching = search.Search(
             bed,
             tool,
-            rigour=_rigour(session, asked),
-            named=asked,
+            counts_inferred=args.strict or args.self,
+            named=faults if args.strict else asked,
             may_add_work=bears_task and not (setup or args.snapshot),
         )
         console.progress("Running the command twice without faults")
@@ -166,26 +168,6 @@ def _test(session: Session) -> int:
         chosen = planned[: args.runs or RUNS_DEFAULT]
         results = list(_play(session, searching, chosen))
     return write_report(session, searching, results, len(planned) - len(chosen))
-
-
-def _rigour(session: Session, faults: Sequence[str]) -> "Rigour":
-    """Return how strictly the runs are judged.
-
-    The most recently introduced flag or fault in use decides, so that a command line that was
-    written for an earlier release keeps its exit code.
-    """
-    from nodestate.testing.search import Rigour  # noqa: PLC0415  keeps help quick
-    from nodestate.testing.trials import BASIC_FAULTS  # noqa: PLC0415  keeps help quick
-
-    args = session.args
-    if args.strict:
-        return Rigour.STRICT
-    if args.self:
-        return Rigour.OWN_NODE
-    has_new_fault = any(name not in BASIC_FAULTS for name in faults)
-    if has_new_fault or any(getattr(args, one) for one in _OF_TOOL):
-        return Rigour.ALL_FAULTS
-    return Rigour.BASIC
 
 
 def _tell_of_stubs(session: Session) -> None:
