@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 MARKER: Final = "nodestate_from"
 _FIXTURES: Final = ("nodestate_server", "nodestate_cluster")
+_until_end: "dict[pytest.Item, ExitStack]" = {}
+"""For each running test, what is undone after the teardown of its last fixture."""
 
 
 def pytest_configure(config: "pytest.Config") -> None:
@@ -34,19 +36,29 @@ def pytest_configure(config: "pytest.Config") -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
-    """Bypass proxies before a test's first fixture: some clients read `no_proxy` only once."""
-    with ExitStack() as stack:
-        if "_nodestate_environment" in getattr(item, "fixturenames", ()):
-            from nodestate.no_proxy import bypassing_proxies  # noqa: PLC0415  see above
+    """Set the environment before a test's first fixture, and restore it after the last.
 
-            stack.enter_context(bypassing_proxies())
+    Some clients read `no_proxy` only once. And a fixture that runs before the servers' fixture must
+    not find the user's own cluster.
+    """
+    with ExitStack() as stack:
+        _until_end[item] = stack
+        stack.callback(_until_end.pop, item)
+        names = getattr(item, "fixturenames", ())
+        if "_nodestate_environment" in names:
+            from nodestate import tool_environment  # noqa: PLC0415  see above
+
+            stack.enter_context(tool_environment.bypassing_proxies())
+            if any(one in names for one in _FIXTURES):
+                nowhere = [tool_environment.NOWHERE]
+                stack.enter_context(tool_environment.leading_to(nowhere))
         yield
 
 
 @pytest.fixture
 def _nodestate_environment() -> Iterator[None]:
-    from nodestate.no_proxy import bypassing_proxies  # noqa: PLC0415  see above
     from nodestate.portable import IS_WINDOWS, NEEDS_WSL  # noqa: PLC0415  see above
+    from nodestate.tool_environment import bypassing_proxies  # noqa: PLC0415  see above
 
     if IS_WINDOWS:
         pytest.fail(NEEDS_WSL, pytrace=False)
@@ -70,16 +82,21 @@ def _nodestate_clusters(request: "pytest.FixtureRequest") -> "Iterator[SharedClu
 def _for_one_test(
     request: "pytest.FixtureRequest", fixture: str
 ) -> "Iterator[Cluster]":
+    from nodestate.tool_environment import leading_to  # noqa: PLC0415  see above
+
     clusters: SharedClusters = request.getfixturevalue("_nodestate_clusters")
     marker = request.node.get_closest_marker(MARKER)
     if marker is None:
         shared = clusters.empty(fixture)
-        yield shared.take()
-        shared.tidy()
-        return
-    if len(marker.args) != 1 or marker.kwargs:
+    elif len(marker.args) != 1 or marker.kwargs:
         raise TypeError(f'write @pytest.mark.{MARKER}("backup.snap")')
-    yield clusters.with_snapshot(fixture, request.path.parent / marker.args[0]).take()
+    else:
+        shared = clusters.with_snapshot(fixture, request.path.parent / marker.args[0])
+    cluster = shared.take()
+    _until_end[request.node].enter_context(leading_to(cluster.urls, cluster.token))
+    yield cluster
+    if marker is None:
+        shared.tidy()
 
 
 @pytest.fixture

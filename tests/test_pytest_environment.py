@@ -1,4 +1,5 @@
-"""Tests our pytest fixtures behind a company's HTTP proxy, and how they fail on Windows."""
+"""Tests our pytest fixtures beside another cluster and behind a company's HTTP proxy,
+and how they fail on Windows."""
 
 import os
 from urllib.request import proxy_bypass_environment
@@ -6,8 +7,14 @@ from urllib.request import proxy_bypass_environment
 import pytest
 
 from nodestate import portable, pytest_plugin
-from nodestate.no_proxy import bypassing_proxies
-from nodestate.testing import given_faults, schedules, simulated_cluster
+from nodestate.client import SyncClient
+from nodestate.testing import (
+    given_faults,
+    running_cluster,
+    schedules,
+    simulated_cluster,
+)
+from nodestate.tool_environment import bypassing_proxies
 
 pytest_plugins = ["pytester"]
 
@@ -101,6 +108,88 @@ def test_session_fixtures_bypass_proxies_but_tests_without_our_fixtures_do_not(
     """
 
     run(pytester, tests).assert_outcomes(passed=2)
+
+
+@pytest.fixture
+def shell(monkeypatch):
+    """Export the variables of a user's own cluster, which is also at the default address."""
+    with running_cluster() as own:
+        own.add_node(Name="production")
+        monkeypatch.setattr("nodestate.client.environment.DEFAULT_ADDRESS", own.url)
+        exported = {"ADDR": own.url, "TOKEN": "secret", "NAMESPACE": "prod"}
+        variables = {
+            f"{prefix}_{name}": value
+            for prefix in ("NOMAD", "NODESTATE")
+            for name, value in exported.items()
+        }
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        yield
+        assert [one.name for one in own.client.nodes.list()] == ["production"]
+        assert {name: os.getenv(name) for name in variables} == variables
+        assert "NODESTATE_TEST_DIR" not in os.environ
+
+
+def purge_all(client):
+    with client:
+        names = [one.name for one in client.nodes.list()]
+        for one in client.nodes.list():
+            client.nodes.purge(one.id)
+    return names
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("shell")
+def test_a_test_with_a_fixture_reaches_only_the_fixtures_servers(pytester):
+    tests = """
+        import os, subprocess, sys, pytest
+        from nodestate.client import ONCE, SyncClient
+        from nodestate.errors import NodestateError
+        from tests.test_pytest_environment import purge_all
+
+        @pytest.fixture(scope="module")
+        def early():
+            return SyncClient.from_environment(retries=ONCE)
+
+        @pytest.fixture
+        def tidy(monkeypatch):
+            monkeypatch.setenv("NOMAD_REGION", "global")
+            yield
+            purge_all(SyncClient.from_environment())
+
+        @pytest.mark.parametrize("make", [SyncClient, SyncClient.from_environment])
+        def test_clients(tidy, monkeypatch, nodestate_server, make):
+            monkeypatch.setenv("NOMAD_ADDR", nodestate_server.url)
+            nodestate_server.add_node(Name="web1")
+            assert purge_all(make()) == ["web1"]
+            assert not {"NOMAD_TOKEN", "NODESTATE_NAMESPACE"} & {*os.environ}
+            assert os.environ["NOMAD_REGION"] == "global"
+
+        def test_a_child(request):
+            request.getfixturevalue("nodestate_server").add_node(Name="web1")
+            words = [sys.executable, "-m", "nodestate", "node", "status"]
+            assert b"web1" in subprocess.check_output(words)
+            assert "NOMAD_TOKEN" not in os.environ
+
+        def test_an_earlier_fixture(early, nodestate_server):
+            with pytest.raises(NodestateError):
+                purge_all(early)
+    """
+
+    run(pytester, tests).assert_outcomes(passed=4)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("shell")
+@pytest.mark.parametrize("virtual_time", [False, True])
+def test_a_test_with_fault_schedules_reaches_only_its_own_servers(virtual_time):
+    @given_faults(servers=1, replay=[], virtual_time=virtual_time)
+    def test(cluster, faults):
+        cluster.add_node(Name="web1")
+        with faults:
+            assert purge_all(SyncClient()) == ["web1"]
+
+    test()
 
 
 def test_on_windows_only_the_fixtures_fail_and_name_wsl(pytester, monkeypatch):

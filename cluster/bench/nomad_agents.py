@@ -2,6 +2,9 @@
 
 Nomad refuses a service instance that names no node or job, so this script fills in both. The
 simulated agents leave them out, because nodestate's servers take them from the allocation.
+
+It also skips the check for real nodes: the cluster is the bench's own, and Nomad's list of nodes
+does not show which are simulated.
 """
 
 from collections.abc import Sequence
@@ -12,6 +15,7 @@ from typing_extensions import override
 from nodestate.__main__ import main
 from nodestate.agents import rpc
 from nodestate.agents.identities import Identity
+from nodestate.cli.node import simulate_agents
 from nodestate.model.service import ServiceInstance
 
 
@@ -31,6 +35,10 @@ class _NomadLink(rpc.RpcLink):
         await super().update_services(node, whole, ended_ids, replaced_ids)
 
 
+async def _accept(*_: object) -> None:
+    pass
+
+
 if __name__ == "__main__":
-    rpc.RpcLink = _NomadLink  # type: ignore[misc]  # before the command imports it
+    vars(simulate_agents).update(RpcLink=_NomadLink, refuse_real_nodes=_accept)
     raise SystemExit(main())

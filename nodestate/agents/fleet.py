@@ -12,7 +12,7 @@ failover. With `rpc` the nodes use Nomad's RPC, and the clients serve only for p
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from types import TracebackType
@@ -108,6 +108,8 @@ class AgentFleet:
         rpc: Sequence[RpcLink] = (),
         is_batched: bool = True,
     ) -> None:
+        self.check: Callable[[Client], Awaitable[None]] | None = None
+        """Is called before any node is registered, and may refuse the cluster by raising."""
         self.spec = spec
         self._behaviour = behaviour
         self._clients = clients
@@ -181,6 +183,8 @@ class AgentFleet:
                 await self._opened.enter_async_context(client)
             for link in self._rpc:
                 self._opened.push_async_callback(link.close)
+            if self.check is not None:
+                await self._api.ask(0, self.check)
             self._tasks = await self._opened.enter_async_context(asyncio.TaskGroup())
             if self.is_adopted:
                 self._start(self._adopt())
@@ -297,17 +301,32 @@ class AgentFleet:
     ) -> None:
         """Have a node report the health of one device instance, as a device plugin does.
 
-        Raises `KeyError` for an unknown node or instance. Raises `ValueError` if the node is silent
-        or adopted, because reporting the health means registering the node again.
+        Raises `KeyError` for an unknown node or instance, and `ValueError` if the node is silent or
+        adopted.
+        """
+        agent = self._registering(node_id)
+        node = agent.identity.node
+        set_health(node, instance_id, healthy=healthy, description=description)
+        await agent.register(NodeStatus.READY)
+
+    async def restart(self, node_id: str, attributes: Mapping[str, str]) -> None:
+        """Have a node register as after a reboot, with these attributes added to its own."""
+        agent = self._registering(node_id)
+        agent.identity.node["Attributes"].update(attributes)
+        await agent.register(NodeStatus.INITIALIZING)
+        await agent.register(NodeStatus.READY)
+
+    def _registering(self, node_id: str) -> NodeAgent:
+        """Return the agent of a node that is to register again.
+
+        Raises `KeyError` for an unknown node, and `ValueError` for a silent or adopted one.
         """
         agent = next(iter(self._among([node_id])), None)
         if agent is None:
             raise KeyError(f"{node_id} is not the ID of one of these nodes")
         if agent.is_silent or agent.identity.adoption is not None:
             raise ValueError(f"the node {node_id} is silent or adopted")
-        node = agent.identity.node
-        set_health(node, instance_id, healthy=healthy, description=description)
-        await agent.register(NodeStatus.READY)
+        return agent
 
     async def until_read(self) -> None:
         """Wait until each node that runs and is not silent has read its allocations."""
@@ -346,7 +365,7 @@ class AgentFleet:
             await self._register(NodeStatus.DOWN)
 
     async def purge(self) -> int:
-        """Stop and purge all nodes; return how many were purged."""
+        """Stop and purge all nodes; return how many are gone, or were not registered."""
         self._stop()
         return sum(await in_turns(self.agents, self._purge))
 
@@ -359,7 +378,7 @@ class AgentFleet:
         except ResponseError as error:
             if error.status != 404:
                 self._servers.note(error)
-            return False
+            return error.status == 404
         except NodestateError:
             return False
         return True

@@ -9,11 +9,10 @@ from nodestate.client.connections import DEFAULT_ADDRESS
 from nodestate.client_tls import client_context
 from nodestate.model.text import parse_bool
 from nodestate.texts import setting_in
+from nodestate.tool_environment import TEST_FOLDER_VARIABLE
 
-TEST_FOLDER_VARIABLE: Final = "NODESTATE_TEST_DIR"
-"""`nodestate test` sets it to a folder for the files of the program under test."""
 TEST_NODE_VARIABLE: Final = "NODESTATE_TEST_NODE_ID"
-"""`nodestate test -self` sets it to the id of the node on which that program runs."""
+"""`nodestate test -self` sets it to the id of the node on which the tool under test runs."""
 
 
 def client_options(
@@ -53,7 +52,7 @@ def tls_context(
 def default_address_and_token() -> tuple[str, str]:
     """Return the address and the token for a client that was given no address.
 
-    The environment is read only under `nodestate test`, where the default address would lead the
+    The environment is read only in a test, where the default address would lead the
     tool under test to the user's own cluster. Elsewhere the environment may name production, which
     a program that was written for the default address must not reach.
     """

@@ -1,7 +1,7 @@
 """Simulated agents that run in the background of a test."""
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import AgentFleet
@@ -66,6 +66,9 @@ class Agents:
                 node_id, instance_id, healthy=healthy, description=description
             )
         )
+
+    def restart(self, node_id: str, attributes: Mapping[str, str]) -> None:
+        self._client.run(self._fleet.restart(node_id, attributes))
 
     async def _begin(self) -> None:
         is_up = asyncio.Event()

@@ -2,10 +2,10 @@
 
 import difflib
 import shutil
-from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
+from functools import partial
 from http import HTTPStatus
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -360,6 +360,7 @@ class Cluster(HttpFaults):
         name_prefix: str = "simulated",
         meta: Mapping[str, str] | None = None,
         links: Mapping[str, str] | None = None,
+        attributes: Mapping[str, str] | None = None,
     ) -> Agents:
         """Add `count` nodes with simulated agents, whose tasks run `speed` times as fast.
 
@@ -377,6 +378,7 @@ class Cluster(HttpFaults):
             devices=tuple(map(parse_device, devices)),
             meta=dict(meta or {}),
             links=dict(links or {}),
+            attributes=dict(attributes or {}),
         )
         if self._agentless_ids:
             kept = [x for x in identities(spec) if x.node_id not in self._agentless_ids]
@@ -457,17 +459,26 @@ class Cluster(HttpFaults):
         first_ns = self._first_stops_ns.setdefault(node_id, now_ns)
         return max(0, now_ns - first_ns) < self._stop_delay_s * 1e9
 
-    def reboot(self, node_id: str) -> None:
+    def reboot(
+        self, node_id: str, *, attributes: Mapping[str, str] | None = None
+    ) -> None:
         """Restart the simulated agent of a node, which is given by id or name.
 
-        A node that is down or disconnected stays so.
+        The node returns with `attributes` added to its own. A node that is down or disconnected
+        stays so. Raises `ValueError` if such a node, or a snapshot's, is given attributes.
         """
         try:
             node = self.client.nodes.read(node_id, CONSISTENT)
-            secret = ChainMap(*(one.secrets for one in self._agents))[node.id]
-            # Send heartbeats, since a registration would bring back a node that was just purged.
-            for status in () if node.is_silent else ("initializing", "ready"):
-                self.client.agents.heartbeat(node.id, secret, status)
+            agents = {x: one for one in self._agents for x in one.secrets}[node.id]
+            heartbeat = partial(
+                self.client.agents.heartbeat, node.id, agents.secrets[node.id]
+            )
+            if attributes:
+                agents.restart(node.id, attributes)
+            elif not node.is_silent:
+                # Send heartbeats, since a registration would bring back a node that was just purged.
+                heartbeat("initializing")
+                heartbeat("ready")
         except (KeyError, ResponseError) as error:
             if (
                 isinstance(error, ResponseError)

@@ -23,7 +23,6 @@ from typing_extensions import override
 from nodestate.ast_race import retry_ast_race
 from nodestate.client.times import in_seconds
 from nodestate.local.processes import Setting
-from nodestate.no_proxy import bypassing_proxies
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
@@ -31,6 +30,7 @@ from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 from nodestate.testing.servers import ServerFault
 from nodestate.testing.simulated.cluster import TIME_LIMIT_S, simulated_cluster
 from nodestate.testing.snapshots import Snapshot
+from nodestate.tool_environment import bypassing_proxies, leading_to
 
 OPTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     "lose_answers": ("times",),
@@ -294,7 +294,7 @@ def _play(test: Test, empty: _EmptyCluster, steps: Sequence[At]) -> _Run:
         failures += (pytest.fail.Exception,)
     schedule = None
     try:
-        with empty() as cluster:
+        with empty() as cluster, leading_to(cluster.urls, cluster.token):
             schedule = Schedule(cluster, steps)
             test(cluster=cluster, faults=schedule)
     except failures as error:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from nodestate.agents.fleet import POLL_S
-from nodestate.client.environment import TEST_FOLDER_VARIABLE, TEST_NODE_VARIABLE
+from nodestate.client.environment import TEST_NODE_VARIABLE
 from nodestate.local.switches import IN_ORDER_NAME
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
@@ -24,6 +24,11 @@ from nodestate.testing.snapshots import Snapshot
 from nodestate.testing.states import CONSISTENT, states_since
 from nodestate.testing.stubs import Stubs
 from nodestate.testing.switches import SwitchedProcess
+from nodestate.tool_environment import (
+    OF_ANOTHER_CLUSTER,
+    TEST_FOLDER_VARIABLE,
+    cluster_variables,
+)
 
 SERVERS: Final = 3
 SPEED: Final = 100.0
@@ -44,12 +49,6 @@ ADDED_JOB_ID: Final = "test-work"
 _CLOSED: Final = 'SchedulingEligibility != "eligible"'
 _OF_SYSTEM_JOBS: Final = 'JobType matches "^sys"'
 _NOT_ENDED: Final = 'ClientStatus != "complete" and ClientStatus != "failed"'
-_OF_ANOTHER_CLUSTER: Final = frozenset({
-    "TOKEN", "REGION", "NAMESPACE", "CACERT", "CAPATH", "CLIENT_CERT", "CLIENT_KEY",
-    "TLS_SERVER_NAME", "HTTP_AUTH",
-})  # fmt: skip
-"""The user's environment variables that the tool does not get, each without its prefix `NOMAD_` or
-`NODESTATE_`. They are meant for another cluster."""
 
 
 class Scene(NamedTuple):
@@ -102,8 +101,7 @@ class Testbed:
         self._environment = {
             name: text
             for name, text in environment.items()
-            if name.partition("_")[0] not in ("NOMAD", "NODESTATE")
-            or name.partition("_")[2] not in _OF_ANOTHER_CLUSTER
+            if name not in OF_ANOTHER_CLUSTER
         }
         self._environment[TEST_FOLDER_VARIABLE] = str(self._folder)
         self._reset_count = 0
@@ -291,17 +289,15 @@ class Testbed:
         cluster, first = self.cluster, other or self.cluster.leader()
         if self._fixed_port is not None and not other:
             self._fixed_port.lead_to(first)
-        variables = {
-            "NOMAD_ADDR": first,
-            "NODESTATE_ADDR": other or ",".join(dict.fromkeys((first, *cluster.urls))),
-        }
+        urls = [other] if other else [*dict.fromkeys((first, *cluster.urls))]
+        variables = cluster_variables(urls, cluster.token)
         known = self._environment
         others = known.get("no_proxy") or known.get("NO_PROXY")
         if others != "*":
             own = "127.0.0.1,localhost" if self._fixed_port else "127.0.0.1"
             direct = ",".join(filter(None, (others, own)))
             variables |= {"no_proxy": direct, "NO_PROXY": direct}
-        return variables | ({"NOMAD_TOKEN": cluster.token} if cluster.token else {})
+        return variables
 
     def _add_nodes(self) -> None:
         """Start the simulated agents; after a rewind they take up their old nodes and allocations.

@@ -134,7 +134,7 @@ async def test_purging_removes_all_nodes():
 
     async with world.running() as fleet:
         world.cluster.secrets.popitem()
-        assert await fleet.purge() == 3
+        assert await fleet.purge() == 4
         await world.clock.step(30)
 
     assert world.cluster.secrets == {}

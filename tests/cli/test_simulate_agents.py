@@ -43,6 +43,8 @@ class Cluster:
 
     async def handle(self, request):
         if request.path == "/v1/nodes" and request.method == "GET":
+            if self.others is None:
+                return web.Response(status=403, text="Permission denied")
             return web.json_response(self.others)
         if request.path == "/v1/nodes":
             return await self._register(request)
@@ -125,33 +127,56 @@ async def test_the_command_that_is_printed_at_the_end_purges_the_nodes(cluster):
     again = await run(cluster, *shlex.split(ran.err.partition("simulate-agents")[2]))
 
     assert sorted(cluster.purged) == sorted(one["ID"] for one in cluster.registered[0])
-    assert {one["NodePool"] for one in cluster.registered[1]} == {"p"}
-    assert again.err == ""
+    assert (again.code, again.err, len(cluster.registered)) == (0, "", 1)
 
 
-@pytest.mark.parametrize(
-    ("pool", "said"),
-    [("", 'pool "default" has real nodes (one and 1 more)'), ("simulated", None)],
-)
-async def test_simulating_in_a_pool_with_real_nodes_prints_a_warning(
-    cluster, pool, said
-):
+@pytest.fixture
+def mixed(cluster):
+    """The cluster, with real, external and simulated nodes in the default pool."""
     (simulated,) = identities(FleetSpec(node_count=1))
     cluster.others = [
         {"ID": "0", "Name": "a switch", "Status": "ready", "External": True},
         {"ID": "1", "Name": "one", "NodePool": "default", "Status": "ready"},
-        {"ID": "2", "Name": "two", "NodePool": "default", "Status": "ready"},
-        {"ID": "3", "Name": "gone", "NodePool": "default", "Status": "down"},
-        {"ID": "4", "Status": "ready", "Attributes": simulated.node["Attributes"]},
+        {"ID": "2", "Name": "two", "NodePool": "default", "Status": "down"},
+        {"ID": "3", "Status": "ready", "Attributes": simulated.node["Attributes"]},
     ]
-    session = parsed(f"-address={cluster.address}", f"-node-pool={pool}")
-    err = io.StringIO()
+    return cluster
 
-    await simulate_agents._warn_of_real_nodes(
-        msgspec.structs.replace(session, console=Console(err, err, io.StringIO()))
-    )
 
-    assert said in err.getvalue() if said else err.getvalue() == ""
+@pytest.mark.parametrize("ending", ["-for=0s", "-for=1ms -purge", "-for=0s -leave"])
+async def test_a_pool_with_real_nodes_is_refused(mixed, ending):
+    ran = await run(mixed, *ending.split())
+
+    assert (ran.code, mixed.registered) == (1, [])
+    assert 'pool "default" has real nodes (one and 1 more)' in ran.err
+
+
+async def test_real_nodes_of_another_pool_are_no_obstacle(mixed):
+    ran = await run(mixed, "-for=0s", "-node-pool=simulated")
+
+    assert (ran.code, len(mixed.registered)) == (0, 1)
+
+
+async def test_simulated_nodes_are_purged_beside_real_ones_and_get_no_work(mixed):
+    ran = await run(mixed, "-nodes=2", "-for=0s", "-purge")
+
+    assert (ran.code, len(mixed.purged), mixed.registered) == (0, 2, [])
+
+
+async def test_a_pool_that_cannot_be_read_is_refused(cluster):
+    cluster.others = None
+
+    ran = await run(cluster, "-for=0s")
+
+    assert (ran.code, cluster.registered) == (1, [])
+    assert "Permission denied" in ran.err
+
+
+async def test_rpc_without_an_address_is_refused_since_the_pool_cannot_be_read():
+    session = msgspec.structs.replace(parsed("-rpc=127.0.0.1:1"), environment={})
+
+    with pytest.raises(CommandError, match="-rpc needs -address"):
+        await simulate_agents.refuse_real_nodes(session, None)
 
 
 async def test_a_summary_is_json_and_nothing_else(cluster):
@@ -201,13 +226,13 @@ async def test_nodes_are_removed_at_the_end_if_asked(cluster):
     )
 
 
-async def test_a_refused_purge_is_warned_of_with_its_reason(cluster):
+async def test_a_refused_purge_fails_the_command_with_its_reason(cluster):
     cluster.purges_max = 1
 
     ran = await run(cluster, "-nodes=2", "-for=50ms", "-purge")
 
-    assert ran.code == 0
-    assert "Warning: purged only 1 of 2 nodes" in ran.err
+    assert ran.code == 1
+    assert "Purged only 1 of 2 nodes" in ran.err
     assert "node is held by me" in ran.err
 
 

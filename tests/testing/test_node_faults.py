@@ -142,6 +142,31 @@ def test_a_reboot_raises_a_holds_ready_index_and_keeps_status_eligibility_and_dr
 
 
 @pytest.mark.slow
+def test_a_node_returns_from_a_reboot_with_new_attributes(cluster):
+    nodes = cluster.client.nodes
+    old = {"kernel.version": "6.1", "rack": "r1"}
+    patched, other = cluster.run_agents(2, attributes=old).node_ids
+    start_work(cluster, 2)
+    work = running_on(cluster, patched)
+    cluster.set_meta(patched, {"owner": "me"})
+    nodes.hold(patched, "me")
+
+    cluster.reboot(patched, attributes={"kernel.version": "6.12"})
+    after = nodes.read(patched)
+    with cluster.silence(f'ID == "{other}"'), pytest.raises(ValueError, match="silent"):
+        cluster.reboot(other, attributes={"kernel.version": "6.12"})
+
+    assert (after.attributes["kernel.version"], after.attributes["rack"]) == (
+        "6.12",
+        "r1",
+    )
+    assert (after.status, after.scheduling_eligibility) == ("ready", "ineligible")
+    assert (after.meta["owner"], running_on(cluster, patched)) == ("me", work)
+    assert after.holds[0].ready_index
+    assert nodes.read(other).attributes["kernel.version"] == "6.1"
+
+
+@pytest.mark.slow
 def test_only_a_node_with_a_simulated_agent_can_be_rebooted(cluster, busy):
     bare = cluster.add_node(Name="bare")
     stopped = cluster.run_agents(name_prefix="stopped")

@@ -454,7 +454,9 @@ def test_the_added_task_is_dropped_even_if_only_a_later_clean_run_fails(bed, jud
     assert judged("503@1", program)[0] == "finding"
 
 
-def test_a_fault_that_misses_with_the_added_task_is_retried_without_it(bed, search):
+def test_the_added_task_is_dropped_if_the_fault_has_something_to_hit_only_without_it(
+    bed, search
+):
     def program(bed):
         bed.drain("n1")
         _ = bed.scene.busy_node_id or bed.read()

@@ -6,6 +6,8 @@ import contextlib
 import gc
 import signal
 import sys
+from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -20,6 +22,7 @@ from nodestate.cli.node.device_flags import DEVICE_FLAG, read_devices
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
+    CommandError,
     Session,
     as_json,
     command,
@@ -29,11 +32,10 @@ from nodestate.cli.terminal import shell_quoted
 from nodestate.cli.times import days_as_hours
 from nodestate.client import DEFAULT_ADDRESS, Client
 from nodestate.client.client import split_addresses
-from nodestate.errors import NodestateError
 from nodestate.jobspec.agent_support import is_simulated
 from nodestate.local.ending import ignoring_closed_output
 from nodestate.model.encoding import encode_json
-from nodestate.model.node import ADOPTED, DEFAULT_POOL, Node, NodeStatus
+from nodestate.model.node import ADOPTED, DEFAULT_POOL, Node
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 from nodestate.portable import GC_THRESHOLDS, allow_open_files
 from nodestate.resolving import ResolverMixin
@@ -47,7 +49,7 @@ FILES_SPARE: Final = 128
 
 _DEFAULT: Final = Behaviour()
 _TELLING_FIELDS: Final = (
-    *("Name", "NodePool", "Status", "External"),
+    *("Name", "NodePool", "External"),
     *("Attributes.nodestate.version", "Attributes.nomad.advertise.address"),
     f"Attributes.{ADOPTED}",
 )
@@ -144,8 +146,9 @@ def _simulate(session: Session) -> int:
     """Simulate many nodes and their tasks in one process."""
     _check(session)
     rpc = _rpc_links(session)
+    clients = client_for_each_server(session)
     fleet = AgentFleet(
-        client_for_each_server(session),
+        clients,
         _spec(session),
         _behaviour(session),
         clock=session.clock,
@@ -153,6 +156,9 @@ def _simulate(session: Session) -> int:
         latency_s=session.args.latency / NANOSECONDS,
         rpc=rpc,
     )
+    fleet.check = partial(refuse_real_nodes, session)
+    if session.args.purge and vars(session.args)["for"] == 0:
+        return uvloop.run(_only_purge(session, fleet, clients), loop_factory=FleetLoop)
     allow_open_files(connections_needed(fleet.spec) * max(len(rpc), 1) + FILES_SPARE)
     gc.set_threshold(*GC_THRESHOLDS)
     return uvloop.run(_run(session, fleet), loop_factory=FleetLoop)
@@ -174,7 +180,6 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
                 awaiting.cancel()
             async with asyncio.TaskGroup() as group:
                 beside = [
-                    group.create_task(_warn_of_real_nodes(session)),
                     group.create_task(_show(session, fleet)),
                     group.create_task(_lose(session, fleet)),
                 ]
@@ -185,28 +190,43 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
             if args.leave:
                 await fleet.leave()
             if args.purge:
-                await _purge(session, fleet)
+                await _purge(fleet)
     if not args.purge:
         ignoring_closed_output(session.console.error)(
             f"The nodes stay registered. To remove them: {_purge_command(session)}"
         )
-    _line(session, counts)
-    if args.json:
-        ran_s = round(session.clock.monotonic_s() - started_s, 3)
-        summary = {"Seconds": ran_s, **msgspec.json.decode(encode_json(counts))}
-        session.console.output(as_json(msgspec.json.encode(summary)))
+    _finish(session, counts, session.clock.monotonic_s() - started_s)
     return EXIT_FAILED if counts.nodes_refused else EXIT_OK
 
 
-async def _purge(session: Session, fleet: AgentFleet) -> None:
-    """Purge the nodes, and warn if some were not purged, as a node with a hold is not."""
-    errors_before = fleet.counts().errors
-    purged = await fleet.purge()
-    if purged < len(fleet.agents):
-        counts = fleet.counts()
-        why = f": {counts.last_error}" if counts.errors > errors_before else ""
-        ignoring_closed_output(session.console.error)(
-            f"Warning: purged only {purged} of {len(fleet.agents)} nodes{why}"
+def _finish(session: Session, counts: FleetCounts, ran_s: float) -> None:
+    _line(session, counts)
+    if session.args.json:
+        summary = {
+            "Seconds": round(ran_s, 3),
+            **msgspec.json.decode(encode_json(counts)),
+        }
+        session.console.output(as_json(msgspec.json.encode(summary)))
+
+
+async def _only_purge(
+    session: Session, fleet: AgentFleet, clients: Sequence[Client]
+) -> int:
+    """Purge the nodes of an earlier run without registering them, so that they get no work."""
+    async with contextlib.AsyncExitStack() as opened:
+        for client in clients:
+            await opened.enter_async_context(client)
+        await _purge(fleet)
+    _finish(session, msgspec.structs.replace(fleet.counts(), nodes_up=0), 0)
+    return EXIT_OK
+
+
+async def _purge(fleet: AgentFleet) -> None:
+    """Purge the nodes, and fail if some remain, as a node with a hold does."""
+    purged, count = await fleet.purge(), len(fleet.agents)
+    if purged < count:
+        raise CommandError(
+            f"Purged only {purged} of {count} nodes: {fleet.counts().last_error}"
         )
 
 
@@ -223,29 +243,31 @@ async def _report_registration_errors(session: Session, fleet: AgentFleet) -> No
             )
 
 
-async def _warn_of_real_nodes(session: Session) -> None:
-    """Warn if the pool has real nodes, whose work could move to simulated nodes and not run."""
+async def refuse_real_nodes(session: Session, client: Client) -> None:
+    """Raise `CommandError` if the pool has real nodes.
+
+    Their work could be placed on simulated nodes, and would only seem to run. A node that is down
+    counts too: its work is the first to move.
+    """
     if session.args.rpc and not session.setting("address", "ADDR"):
-        return  # the default address may be another cluster's
+        # The default address may be another cluster's.
+        raise session.refuse(
+            "-rpc needs -address too, to see that the pool has no real nodes"
+        )
     pool = session.args.node_pool or DEFAULT_POOL
-    try:
-        async with session.client() as client:
-            entries = await client.nodes.list_fields(*_TELLING_FIELDS)
-    except NodestateError:
-        return  # the token may register nodes without reading them
+    entries = await client.nodes.list_fields(*_TELLING_FIELDS)
     names = sorted(
         node.name
         for node in msgspec.convert(entries, list[Node])
         if (node.node_pool or DEFAULT_POOL) == pool
-        and node.status != NodeStatus.DOWN
         and not (node.external or is_simulated(node))
     )
     if names:
         more = f" and {len(names) - 1} more" if names[1:] else ""
-        ignoring_closed_output(session.console.error)(
-            f'Warning: pool "{pool}" has real nodes ({names[0]}{more}). Work that is '
-            'placed on a simulated node is "running" without a process. '
-            "-node-pool with another name keeps the two apart."
+        raise CommandError(
+            f'The pool "{pool}" has real nodes ({names[0]}{more}), whose work would only seem '
+            "to run on simulated ones",
+            hint="give -node-pool with another name",
         )
 
 

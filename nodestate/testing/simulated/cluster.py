@@ -26,7 +26,6 @@ from nodestate.local.processes import (
 )
 from nodestate.local.switches import SwitchedClock, SwitchedNetwork
 from nodestate.logs import LogFeed
-from nodestate.no_proxy import bypassing_proxies
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
 from nodestate.testing.simulated.disk import MemoryDisk
@@ -42,6 +41,7 @@ from nodestate.testing.simulated.stand_ins import (
 )
 from nodestate.testing.snapshots import Snapshot, lay_out_from
 from nodestate.testing.switches import SwitchedProcess
+from nodestate.tool_environment import bypassing_proxies, leading_to
 
 TIME_LIMIT_S: Final = 600.0
 POLL_S: Final = 0.25
@@ -92,7 +92,8 @@ def simulated_cluster(
         with _logging_to(processes), Driver(loop, ports, time_limit_s).installed(seed):
             cluster = Cluster(processes, Path(name), poll_s=POLL_S, rehearsal=rehearsal)
             cluster.start()
-            yield cluster
+            with leading_to(cluster.urls, cluster.token):
+                yield cluster
             if loop.errors:
                 raise loop.errors[0]
 

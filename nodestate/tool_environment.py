@@ -1,0 +1,86 @@
+"""The environment variables that lead a tool under test to the test's servers, and to no others.
+
+This module is outside `testing`, because the pytest plugin loads it on Windows too.
+"""
+
+import os
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+TEST_FOLDER_VARIABLE: Final = "NODESTATE_TEST_DIR"
+"""Names a folder for the files of the tool under test, and so marks a test's environment."""
+NOWHERE: Final = "http://127.0.0.1:0"
+"""An address at which no server can listen."""
+
+_HOST: Final = "127.0.0.1"
+_OF_ONE_CLUSTER: Final = (
+    "TOKEN", "REGION", "NAMESPACE", "CACERT", "CAPATH", "CLIENT_CERT", "CLIENT_KEY",
+    "TLS_SERVER_NAME", "HTTP_AUTH",
+)  # fmt: skip
+OF_ANOTHER_CLUSTER: Final = frozenset(
+    f"{prefix}_{name}" for prefix in ("NOMAD", "NODESTATE") for name in _OF_ONE_CLUSTER
+)
+"""The user's variables that the tool does not get, since they are meant for another cluster."""
+
+
+def cluster_variables(urls: Sequence[str], token: str = "") -> dict[str, str]:
+    """Return the variables that name a cluster. Nomad's clients get only the first address."""
+    addresses = {"NOMAD_ADDR": urls[0], "NODESTATE_ADDR": ",".join(urls)}
+    return addresses | ({"NOMAD_TOKEN": token} if token else {})
+
+
+@contextmanager
+def leading_to(urls: Sequence[str], token: str = "") -> Iterator[None]:
+    """In the block, let this process and its children find only the cluster at `urls`."""
+    # Within a test's environment, a token or a namespace is the test's own.
+    is_of_test = TEST_FOLDER_VARIABLE in os.environ
+    dropped = dict.fromkeys(
+        () if is_of_test else OF_ANOTHER_CLUSTER & os.environ.keys()
+    )
+    with (
+        tempfile.TemporaryDirectory(prefix="nodestate-test-") as folder,
+        _setting(
+            {**dropped, **cluster_variables(urls, token), TEST_FOLDER_VARIABLE: folder}
+        ),
+    ):
+        yield
+
+
+@contextmanager
+def bypassing_proxies() -> Iterator[None]:
+    """Add the servers' host to both spellings of `no_proxy`: tools differ in which they read."""
+    before = {name: os.environ.get(name) for name in ("no_proxy", "NO_PROXY")}
+    during = {}
+    for name, value in before.items():
+        # The default has the host twice, so that it differs from the plain host that a user's
+        # fixture may set.
+        hosts = value or before[name.swapcase()] or f"{_HOST},{_HOST}"
+        # A star means every host only while it stands alone.
+        is_covered = hosts == "*" or _HOST in hosts.split(",")
+        during[name] = hosts if is_covered else f"{hosts},{_HOST}"
+    with _setting(during):
+        yield
+
+
+@contextmanager
+def _setting(during: Mapping[str, str | None]) -> Iterator[None]:
+    """Set variables for the length of the block; `None` removes one."""
+    before = {name: os.environ.get(name) for name in during}
+    for name, value in during.items():
+        _set(name, value)
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            # Otherwise a fixture of wider scope has set it, for later tests too.
+            if os.environ.get(name) == during[name]:
+                _set(name, value)
+
+
+def _set(name: str, value: str | None) -> None:
+    if value is None:
+        os.environ.pop(name, None)
+    else:
+        os.environ[name] = value
