@@ -62,9 +62,9 @@ def main(
     open_streams()
     options = (parser or _parser()).parse_args(arguments)
     run: Run = options.run
-    is_series = run is run_storm and options.count
-    is_strict = is_series or getattr(options, "strict", False)
-    failure_code = EXIT_INCONCLUSIVE if is_strict else EXIT_FAILED
+    # For these commands, 1 stands for a violation.
+    judges = run in (run_storm, replay, run_report)
+    failure_code = EXIT_INCONCLUSIVE if judges else EXIT_FAILED
     try:
         return run(options)
     except ClusterError as error:
@@ -78,9 +78,9 @@ def main(
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return failure_code
     except Exception:
-        if not is_strict:
+        if not judges:
             raise
-        # Python would exit with 1, which stands for a violation.
+        # Python would exit with 1.
         traceback.print_exc()
         return failure_code
 

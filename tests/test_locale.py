@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.scenario import Scenario, encode_scenario
 from nodestate.client import Client
 from tests.agents.hosts import agent, script
 from tests.real_server import RealServer
@@ -35,7 +34,9 @@ def run(*words, environment=ASCII):
 @pytest.mark.parametrize("environment", [ASCII, {"PYTHONIOENCODING": "ascii"}])
 def test_the_lab_replays_a_scenario_with_an_accent(tmp_path, environment):
     path = tmp_path / "Zoë.toml"
-    path.write_text(encode_scenario(Scenario(name="Zoë", duration_ms=500)), "utf-8")
+    path.write_text(
+        'name = "Zoë"\nservers = 1\nduration_ms = 2500\nworkload = {}', "utf-8"
+    )
 
     assert "Zoë" in run("-m", "cluster", "replay", path, environment=environment)
 

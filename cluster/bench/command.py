@@ -39,7 +39,7 @@ from cluster.bench.cluster import AGAINST, THIS, Sides, laid_out_cluster
 from cluster.bench.report import Report
 from cluster.bench.rounds import Rounds
 from cluster.bench.steps import STEPS
-from cluster.commands.arguments import above_zero, caller_path, count, input_path
+from cluster.commands.arguments import above_zero, caller_path, count
 from nodestate.local.ending import (
     EXIT_FAILED,
     EXIT_OK,
@@ -139,7 +139,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
 
     meaning = f"of the parts {', '.join(COMPARABLE)}, turn about; by default of loads"
     add = command.add_argument_group("comparisons", textwrap.fill(meaning)).add_argument
-    add("--against", type=input_path, metavar="PATH", help="with another checkout")
+    add("--against", type=caller_path, metavar="PATH", help="with another checkout")
     meaning = "with Nomad, or with this checkout without its history"
     add("--versus", choices=[comparisons.NOMAD, NO_HISTORY], help=meaning)
     meaning = f"rounds of loads (default: {STARTS}), scheduling, liveness, handovers and overload (1), others ({ROUNDS})"

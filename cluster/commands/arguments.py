@@ -1,11 +1,12 @@
-"""Parsers for the values of the lab's command-line flags."""
+"""Parsers and checks for the values of the lab's command-line flags."""
 
 import os
-import sys
 from argparse import ArgumentTypeError
 from math import isfinite
 from pathlib import Path
 from typing import Final
+
+from nodestate.local.ending import ClusterError
 
 CALLED_IN_VARIABLE: Final = "LAB_CALLED_IN"
 """The folder in which the user has called a script. The scripts run the lab in the checkout, so
@@ -14,18 +15,20 @@ that defaults such as `.data` stay there, and no module of the user's is importe
 
 def caller_path(text: str) -> Path:
     """Return the path that `text` means in the caller's folder."""
+    if text == "-":
+        raise ArgumentTypeError("cannot be a standard stream: for that name, write ./-")
     called_in = Path(os.environ.get(CALLED_IN_VARIABLE, "."))
     return Path(text) if called_in.resolve() == Path.cwd() else called_in / text
 
 
-def input_path(text: str) -> Path:
-    """Return the caller's path, or that in the checkout if it exists only there."""
-    path, in_checkout = caller_path(text), Path(__file__).parents[2] / text
-    # `Path.exists` would raise if the caller's folder may not be read, as after `sudo -u`.
-    if os.path.exists(path) or not in_checkout.exists():  # noqa: PTH110  see above
-        return path
-    print(f"there is no {text} here: taking {in_checkout}", file=sys.stderr)
-    return in_checkout
+def make_empty_directory(directory: Path) -> None:
+    """Make a directory for a run; raises `ClusterError` if it has files, such as another run's."""
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ClusterError(f"cannot make {directory}: {error.strerror}") from error
+    if any(directory.iterdir()):
+        raise ClusterError(f"{directory} is not empty")
 
 
 def above_zero(text: str) -> float:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from cluster.checkers.everything import check_history
 from cluster.checkers.verdicts import Result, Verdict, Wrong, overall, to_text
-from cluster.commands.arguments import input_path
+from cluster.commands.arguments import caller_path
 from cluster.faults.catalogue import CATALOGUE
 from cluster.history import (
     NEVER,
@@ -51,7 +51,7 @@ MARKS: Final = {
     Result.NOT_JUDGED: "-",
 }
 EXIT_INCONCLUSIVE: Final = 2
-STRICT_EXIT_CODES: Final = {
+EXIT_CODES: Final = {
     Result.HELD: EXIT_OK,
     Result.INCONCLUSIVE: EXIT_INCONCLUSIVE,
     Result.VIOLATED: EXIT_FAILED,
@@ -61,17 +61,17 @@ _WORST_FIRST: Final = tuple(reversed(Result))
 
 def add_report_arguments(command: argparse.ArgumentParser) -> None:
     meaning = "where a run left its history (*.jsonl)"
-    command.add_argument("directory", type=input_path, metavar="DIR", help=meaning)
+    command.add_argument("directory", type=caller_path, metavar="DIR", help=meaning)
     add_strict_argument(command)
 
 
 def add_strict_argument(command: argparse.ArgumentParser) -> None:
-    meaning = "exit with 2 if the run is inconclusive, or the lab itself fails"
+    meaning = "has no effect: an inconclusive run always exits with 2"
     command.add_argument("--strict", action="store_true", help=meaning)
 
 
 def run_report(options: argparse.Namespace) -> int:
-    """Judge a run again; the exit code is 1 if anything is violated."""
+    """Judge a run again, and return the exit code."""
     path: Path = options.directory
     found = list(path.glob("*.jsonl")) if path.is_dir() else [path]
     if len(found) != 1:
@@ -80,13 +80,11 @@ def run_report(options: argparse.Namespace) -> int:
         history = read_history(found[0])
     except (OSError, HistoryError) as error:
         raise ClusterError(f"cannot read the history: {error}") from error
-    return exit_code(report(history, found[0].parent), is_strict=options.strict)
+    return exit_code(report(history, found[0].parent))
 
 
-def exit_code(verdicts: Sequence[Verdict], *, is_strict: bool) -> int:
-    if is_strict:
-        return STRICT_EXIT_CODES[overall(verdicts)]
-    return EXIT_FAILED if overall(verdicts) is Result.VIOLATED else EXIT_OK
+def exit_code(verdicts: Sequence[Verdict]) -> int:
+    return EXIT_CODES[overall(verdicts)]
 
 
 def report(history: History, directory: Path) -> list[Verdict]:

@@ -32,7 +32,7 @@ from cluster.commands.arguments import (
     above_zero,
     caller_path,
     count,
-    input_path,
+    make_empty_directory,
     server_counts,
 )
 from cluster.commands.report import (
@@ -51,7 +51,7 @@ from cluster.simulation import storm
 from cluster.simulation.storm import Played
 from cluster.stage import Engine
 from nodestate.config.settings import ServerConfig
-from nodestate.local.ending import EXIT_FAILED, ClusterError
+from nodestate.local.ending import EXIT_FAILED, EXIT_OK, ClusterError
 from nodestate.local.processes import tied_group
 
 SEEDS: Final = 1000
@@ -122,7 +122,7 @@ def add_run_arguments(run: argparse.ArgumentParser) -> None:
 
 
 def run_scenarios(options: argparse.Namespace) -> int:
-    """Play a scenario for each seed, shrink the scenarios that fail, and return 1 if any did."""
+    """Play a scenario for each seed, shrink the scenarios that fail, and return the exit code."""
     began_s = said_at_s = time.perf_counter()
     counts: Counter[str] = Counter()
     failed: list[tuple[Scenario, Played]] = []
@@ -167,15 +167,17 @@ def run_scenarios(options: argparse.Namespace) -> int:
         _explain(scenario, played)
     if failed:
         print(f"in all: violated, in {len(failed)} of {len(fingerprints)}")
-    elif fingerprints and options.scenario == FOLLOWERS:
+        return EXIT_FAILED
+    if not fingerprints:
+        print("in all: nothing was played")
+        return EXIT_INCONCLUSIVE
+    if options.scenario == FOLLOWERS:
         verdicts = [followers.verdict_on(one, (), counts) for one in followers.COUNTED]
         print(to_text([*verdicts, *unjudged]))
-    elif fingerprints:
-        which = "every judged promise" if unjudged else "every promise"
-        print(f"in all: {which} held, in {len(fingerprints)} scenarios")
-    else:
-        print("in all: nothing was played")
-    return EXIT_FAILED if failed else 0
+        return exit_code(verdicts)
+    which = "every judged promise" if unjudged else "every promise"
+    print(f"in all: {which} held, in {len(fingerprints)} scenarios")
+    return EXIT_OK
 
 
 def _print_counts(counts: Counter[str]) -> None:
@@ -211,7 +213,7 @@ def _print_promises(failed: Sequence[Played], unjudged: Sequence[Verdict]) -> No
 
 
 def add_replay_arguments(again: argparse.ArgumentParser) -> None:
-    again.add_argument("scenario", type=input_path, metavar="FILE")
+    again.add_argument("scenario", type=caller_path, metavar="FILE")
     add_strict_argument(again)
     again.add_argument(
         "--trace", action="store_true", help="every message and entry on standard error"
@@ -220,7 +222,7 @@ def add_replay_arguments(again: argparse.ArgumentParser) -> None:
         "--report",
         type=caller_path,
         metavar="DIR",
-        help="write history and report there, over any earlier ones",
+        help="write history and report there; it must be new or empty",
     )
 
 
@@ -239,11 +241,7 @@ def replay(arguments: argparse.Namespace) -> int:
         if isinstance(value, str) and type(defaults[name]) in (int, float):
             raise ClusterError(f"{path}: settings.{name}: {value!r} is no number")
     if arguments.report is not None:
-        try:
-            arguments.report.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            why = f"cannot make {arguments.report}: {error.strerror}"
-            raise ClusterError(why) from error
+        make_empty_directory(arguments.report)
     print(encode_scenario(scenario))
     trace: Trace | None = [] if arguments.trace else None
     histories: list[History] = []
@@ -251,7 +249,7 @@ def replay(arguments: argparse.Namespace) -> int:
     for at_s, server_id, what in trace or ():
         print(f"{at_s * 1000:10.3f} ms  {server_id:8s} {what[:300]}", file=sys.stderr)
     for violation in verdict.violations:
-        is_of_lab = arguments.strict and violation.promise in {LAB_WORKS, ENDS}
+        is_of_lab = violation.promise in {LAB_WORKS, ENDS}
         result = Result.INCONCLUSIVE if is_of_lab else Result.VIOLATED
         print(f"{result}: {violation.promise}: {violation.text}")
     # The simulation checks every message, so a replay passes without the minimum number of cases
@@ -270,8 +268,8 @@ def replay(arguments: argparse.Namespace) -> int:
         report(history, arguments.report)
     broken = {one.promise for one in verdict.violations}
     if not broken:
-        return exit_code(played, is_strict=arguments.strict)
-    if arguments.strict and broken <= {LAB_WORKS, ENDS}:
+        return exit_code(played)
+    if broken <= {LAB_WORKS, ENDS}:
         return EXIT_INCONCLUSIVE
     return EXIT_FAILED
 

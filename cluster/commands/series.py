@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Final
 
 from cluster.checkers.verdicts import Result, Verdict, last_line, not_judged, overall
-from cluster.commands.report import STRICT_EXIT_CODES
+from cluster.commands.report import EXIT_CODES
 from nodestate.local.ending import interrupted_at_end
 from nodestate.local.processes import tied_group
 
-STORM: Final = (sys.executable, "-m", "cluster", "storm", "--strict")
+STORM: Final = (sys.executable, "-m", "cluster", "storm")
 OUTPUT_NAME: Final = "output.txt"
 _NOT_JUDGED: Final = re.compile(rf"^{Result.NOT_JUDGED}  +(.*?): (.*)", re.MULTILINE)
 
@@ -44,11 +44,11 @@ def play_series(seeds: Sequence[int], flags: Sequence[str], directory: Path) -> 
             if is_stopped:
                 break
     results = [one.result for one in verdicts]
-    counts = ", ".join(f"{results.count(one)} {one}" for one in STRICT_EXIT_CODES)
+    counts = ", ".join(f"{results.count(one)} {one}" for one in EXIT_CODES)
     print(f"{len(results)} of {len(seeds)} storms: {counts}")
     unjudged = [not_judged(*one) for one in reasons.items()]
     print(*unjudged, last_line([*verdicts, *unjudged]), sep="\n")
-    return STRICT_EXIT_CODES[overall(verdicts)]
+    return EXIT_CODES[overall(verdicts)]
 
 
 def _play(command: Sequence[str], run: Path) -> tuple[Result, str, bool]:

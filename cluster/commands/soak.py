@@ -29,6 +29,7 @@ from cluster.checkers.growth import (
     find_trends,
 )
 from cluster.checkers.verdicts import Result, Verdict, overall
+from cluster.commands.report import EXIT_INCONCLUSIVE
 from cluster.history import ALL_NODES, LAB_WORKS, Answer, Verb, read_history
 from cluster.inside.power_loss import archive_of
 from cluster.play import Player
@@ -101,7 +102,7 @@ def run_soak(options: SoakOptions, *, json_path: Path | None = None) -> int:
         print(f"its last piece on a page: scripts/lab report {directory}")
         return 1
     shutil.rmtree(directory)
-    return 0
+    return EXIT_INCONCLUSIVE if report.doubts else 0
 
 
 def soak(options: SoakOptions, directory: Path) -> SoakReport:

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from cluster.checkers.registers import ENGINE, SWAPPED_TO, VALUES
 from cluster.checkers.servers import PROGRESS
 from cluster.checkers.verdicts import Result, overall
-from cluster.commands.arguments import above_zero, caller_path, input_path
+from cluster.commands.arguments import above_zero, caller_path
 from cluster.commands.report import report
 from cluster.faults.catalogue import Value
 from cluster.foreign.stage import NO_ANSWER, ForeignServer, ForeignStage
@@ -83,7 +83,9 @@ PARAMETERS: Final[dict[str, dict[str, Value]]] = {
 def add_foreign_arguments(command: argparse.ArgumentParser) -> None:
     add = command.add_argument
     add(
-        "file", type=input_path, help="how to start them: see cluster/foreign/etcd.toml"
+        "file",
+        type=caller_path,
+        help="how to start them: see cluster/foreign/etcd.toml",
     )
     add("--seconds", type=above_zero, default=120.0, help="how long (default: 120)")
     add("--fault-seconds", type=above_zero, default=4.0, help="each fault (default: 4)")

@@ -19,7 +19,12 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from cluster.commands.arguments import above_zero, caller_path, count, input_path
+from cluster.commands.arguments import (
+    above_zero,
+    caller_path,
+    count,
+    make_empty_directory,
+)
 from cluster.commands.report import add_strict_argument, exit_code, fault_table, report
 from cluster.commands.run import load_scenario
 from cluster.commands.series import play_series
@@ -78,7 +83,7 @@ def add_storm_arguments(storm: argparse.ArgumentParser) -> None:
     )
     storm.add_argument(
         "--scenario",
-        type=input_path,
+        type=caller_path,
         metavar="FILE",
         help="play this one, and draw none",
     )
@@ -105,8 +110,7 @@ def add_storm_arguments(storm: argparse.ArgumentParser) -> None:
         "--count",
         type=count,
         metavar="N",
-        help="play N storms, with the seeds from --seed on; keep those that do not hold, "
-        "and exit as with --strict",
+        help="play N storms, with the seeds from --seed on; keep those that do not hold",
     )
     add_strict_argument(storm)
 
@@ -122,7 +126,7 @@ def run_storm(options: argparse.Namespace) -> int:
         directory = _directory(options)
         driving = drive(urls, workload, seed=seed, seconds=seconds, directory=directory)
         verdicts = report(read_history(asyncio.run(driving)), directory)
-        return exit_code(verdicts, is_strict=options.strict)
+        return exit_code(verdicts)
     health = examine()
     has_packets = not health.reason_against(PACKETS_RUNG)
     if has_packets:
@@ -153,7 +157,7 @@ def run_storm(options: argparse.Namespace) -> int:
         f"judging {len(history.operations):,} operations", file=sys.stderr, flush=True
     )
     print(to_ledger(history.faults, health.skipped()))
-    return exit_code(report(history, directory), is_strict=options.strict)
+    return exit_code(report(history, directory))
 
 
 def _run_series(seeds: range, options: argparse.Namespace) -> int:
@@ -209,12 +213,7 @@ def _directory(options: argparse.Namespace) -> Path:
     if options.out is None:
         return Path(tempfile.mkdtemp(prefix="nodestate-storm-"))
     directory = Path(options.out).absolute()
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ClusterError(f"cannot make {directory}: {error.strerror}") from error
-    if any(directory.iterdir()):
-        raise ClusterError(f"{directory} is not empty")
+    make_empty_directory(directory)
     return directory
 
 

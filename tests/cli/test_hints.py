@@ -79,7 +79,7 @@ async def test_an_invalid_address_is_refused_without_its_password(address):
 async def test_local_status_and_simulate_agents_hide_the_password_in_an_address(
     scripted, words, password
 ):
-    scripted.on("/v1/nodes", Answer({"Results": [{"ID": build.id_of(1)}]}))
+    scripted.on("/v1/nodes", Answer([]), Answer({"Results": [{"ID": build.id_of(1)}]}))
     address = scripted.address.replace("//", f"//ops:{password}@")
 
     ran = await run_at(address, f"{words} -address={address}", clock=SystemClock())

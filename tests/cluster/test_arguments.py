@@ -1,6 +1,5 @@
 """Tests which values the lab's flags accept, and the errors for all others."""
 
-import os
 import subprocess
 from argparse import ArgumentTypeError
 from pathlib import Path
@@ -14,7 +13,6 @@ from cluster.commands.arguments import (
     CALLED_IN_VARIABLE,
     above_zero,
     count,
-    input_path,
     server_counts,
 )
 from cluster.real.run import _describe
@@ -68,32 +66,19 @@ def test_lab_up_reads_an_agents_relative_config_path_from_the_callers_folder(
 
     (node,) = keeper.call_args.args[1]
     assert node.keywords["name"] == "mine"
-    assert node.keywords["flags"][-1] == f"-config={called_in / 'agent.toml'}"
 
 
-@pytest.mark.parametrize("flag", ["-config {}", "--config={}"])
-def test_lab_up_finds_an_agents_config_that_is_only_in_the_checkout(
-    called_in, monkeypatch, flag
-):
-    keeper = Mock()
-    monkeypatch.setattr(by_hand, "Keeper", keeper)
-    (called_in / "agent.toml").write_text('name = "mine"')
-    from_checkout = os.path.relpath(called_in / "agent.toml", CHECKOUT)
-    monkeypatch.setenv(CALLED_IN_VARIABLE, str(called_in / "removed"))
-
-    main(["up", "--node", "--", *flag.format(from_checkout).split()])
-
-    (node,) = keeper.call_args.args[1]
-    assert node.keywords["name"] == "mine"
+def test_an_input_that_is_only_in_the_checkout_is_missing(called_in, capsys):
+    assert main(["replay", "README.md"]) == 2
+    assert str(called_in / "README.md") in capsys.readouterr().err
 
 
-def test_an_input_is_found_in_the_checkout_if_the_callers_folder_cannot_be_searched(
-    called_in, monkeypatch
-):
-    # Root may search any folder, but not one whose name is too long.
-    monkeypatch.setenv(CALLED_IN_VARIABLE, str(called_in / ("x" * 300)))
+@pytest.mark.parametrize("command", ["replay -", "report -", "soak --json -"])
+def test_a_dash_is_no_path(command, capsys):
+    with pytest.raises(SystemExit):
+        paths_in(command)
 
-    assert input_path("README.md") == CHECKOUT / "README.md"
+    assert "./-" in capsys.readouterr().err
 
 
 def paths_in(command):
@@ -139,14 +124,14 @@ def test_the_advice_to_simulate_a_file_quotes_its_path(tmp_path):
     assert f"`scripts/lab replay '{path}'`" in str(refused.value)
 
 
-def test_example_and_default_paths_resolve_in_the_checkout_not_the_callers_folder(
+def test_default_paths_resolve_in_the_checkout_not_the_callers_folder(
     called_in,
 ):
     example = "cluster/foreign/etcd.toml"
 
     paths = [one.absolute() for one in paths_in(f"foreign {example}")]
 
-    assert paths == [CHECKOUT / example, CHECKOUT / ".data/lab"]
+    assert paths == [called_in / example, CHECKOUT / ".data/lab"]
 
 
 @pytest.mark.release

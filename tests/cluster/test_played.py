@@ -1,5 +1,5 @@
 """Tests that the lab's verdict covers only the steps that were played, and the exit
-code of `--strict`.
+code.
 """
 
 import asyncio
@@ -99,7 +99,7 @@ def replay(text: str, *flags: str) -> int:
     ],
 )
 def test_an_unplayed_part_of_a_scenario_is_named_and_inconclusive(text, named, capsys):
-    assert replay(ALONE + text, "--strict") == 2
+    assert replay(ALONE + text) == 2
 
     out = capsys.readouterr().out
     assert named in out
@@ -131,77 +131,75 @@ RULE = f'do = "put_rule", {ORDER}, rule = "r", condition = "c", nodes = 1'
     ],
 )
 def test_a_promise_whose_check_is_off_is_reported_as_not_judged(text, promise, capsys):
-    assert replay(ALONE + text, "--strict", "--report", "run") == 0
+    assert replay(ALONE + text, "--report", "run") == 0
 
     out = capsys.readouterr().out
     assert f"not judged    {promise}: " in out
     assert "all promises were kept" not in out
 
-    assert main(["report", "run"]) == 0
+    assert main(["report", "run"]) == 2
     assert f"not judged    {promise}: " in capsys.readouterr().out
 
 
 def test_a_search_that_gave_up_is_reported_as_not_judged(monkeypatch, capsys):
     monkeypatch.setattr(storm, "SEARCH_STEPS_MAX", 0)
 
-    assert replay(ALONE + CLIENTS, "--strict") == 0
+    assert replay(ALONE + CLIENTS) == 0
     assert f"not judged    {SOME_ORDER}: " in capsys.readouterr().out
 
 
-def test_a_skipped_fault_is_kept_in_the_history_and_fails_the_run_only_under_strict(
+def test_a_skipped_fault_is_kept_in_the_history_and_fails_the_run(
     capsys,
 ):
     text = ALONE + CLIENTS + 'steps = [{ at_ms = 9, fault = "ring" }]'
-    assert replay(text, "--report", "run") == 0
+    assert replay(text, "--report", "run") == 2
     capsys.readouterr()
 
-    assert main(["report", "run"]) == 0
+    assert main(["report", "run"]) == 2
     assert main(["report", "run", "--strict"]) == 2
     assert "ring at 9 ms" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("directory", ["mine.toml", "mine.toml/run"])
 def test_a_report_that_has_no_place_is_refused_before_the_replay(directory, capsys):
-    assert replay(ALONE + CLIENTS, "--report", directory) == 1
+    assert replay(ALONE + CLIENTS, "--report", directory) == 2
 
     out, err = capsys.readouterr()
     assert f"cannot make {directory}: " in err
     assert not out
 
 
-def test_the_manual_writes_no_replay_over_the_history_of_a_storm():
-    page = (ROOT / "docs/internals/lab.md").read_text("utf-8")
-    of_storms = set(re.findall(r"--out (\w+)", page))
-    of_replays = set(re.findall(r"--report (\w+)", page))
+def test_a_replay_writes_no_report_over_an_earlier_history(capsys):
+    Path("run").mkdir()
+    Path("run/history.jsonl").write_text("of a storm")
 
-    assert of_storms
-    assert of_replays
-    assert not of_storms & of_replays
+    assert replay(ALONE + CLIENTS, "--report", "run") == 2
+
+    assert "run is not empty" in capsys.readouterr().err
+    assert Path("run/history.jsonl").read_text() == "of a storm"
 
 
-def test_a_small_replay_with_agents_and_no_clients_passes_under_strict():
-    assert replay(ALONE + JOBS + listed(MACHINE), "--strict", "--report", "run") == 0
+def test_a_small_replay_with_agents_and_no_clients_passes():
+    assert replay(ALONE + JOBS + listed(MACHINE), "--report", "run") == 0
 
 
 @pytest.mark.parametrize("fault", ["start", "heal"])
-def test_a_start_or_heal_step_without_an_effect_passes_under_strict(fault):
+def test_a_start_or_heal_step_without_an_effect_passes(fault):
     steps = f'steps = [{{ at_ms = 9, fault = "{fault}", target = "all" }}]'
-    assert replay(ALONE + CLIENTS + steps, "--strict") == 0
+    assert replay(ALONE + CLIENTS + steps) == 0
 
 
-def test_a_failure_of_the_lab_is_no_violation_under_strict(monkeypatch):
+def test_a_failure_of_the_lab_is_no_violation(monkeypatch):
     monkeypatch.setattr(storm, "play", lambda *_: 1 / 0)
 
-    assert replay(ALONE) == 1
-    assert replay(ALONE, "--strict") == 2
-    assert main(["report", "nowhere"]) == 1
-    assert main(["report", "nowhere", "--strict"]) == 2
+    assert replay(ALONE) == 2
+    assert main(["report", "nowhere"]) == 2
 
 
 def test_a_string_for_a_numeric_setting_is_refused(capsys):
     scenario = ALONE + 'settings = { snapshot_entries = "9" }'
 
-    assert (replay(scenario), replay(scenario, "--strict")) == (1, 2)
+    assert replay(scenario) == 2
     assert "'9' is no number" in capsys.readouterr().err
 
 
@@ -212,14 +210,14 @@ def test_the_examples_are_played_in_full():
     examples.append(textwrap.dedent(str(scenarios.__doc__).split("\n\n")[1]))
 
     for example in examples:
-        assert replay(example, "--strict") == 0
+        assert replay(example) == 0
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_file_from_windows_is_played(encoding):
     Path("mine.toml").write_text(ALONE + CLIENTS, encoding, newline="\r\n")
 
-    assert main(["replay", "mine.toml", "--strict"]) == 0
+    assert main(["replay", "mine.toml"]) == 0
 
 
 @pytest.mark.release

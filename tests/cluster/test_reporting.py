@@ -38,5 +38,5 @@ def test_the_report_of_a_run_that_lost_writes_exits_with_1(
 def test_a_directory_without_a_history_is_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
-    assert main(["report", str(tmp_path)]) == 1
+    assert main(["report", str(tmp_path)]) == 2
     assert "has 0 histories" in capsys.readouterr().err

@@ -108,7 +108,7 @@ def test_replay_refuses_a_file_that_is_no_scenario(capsys, tmp_path):
     path = tmp_path / "one.toml"
     path.write_text("")
 
-    assert main(["replay", str(path)]) == 1
+    assert main(["replay", str(path)]) == 2
     assert "one.toml: Object missing required field `name`" in capsys.readouterr().err
 
 
@@ -117,7 +117,7 @@ def test_replay_refuses_a_fault_that_needs_real_processes(capsys, tmp_path):
     steps = (Step(at_ms=1, fault="limit_files"),)
     path.write_text(encode_scenario(Scenario(name="files", steps=steps)))
 
-    assert main(["replay", str(path)]) == 1
+    assert main(["replay", str(path)]) == 2
     assert "simulated servers have none" in capsys.readouterr().err
 
 

@@ -82,9 +82,14 @@ def test_a_failed_soaks_report_has_the_violation_count_and_seed():
     assert "seed 7" in text
 
 
-@pytest.mark.parametrize(("violations", "code"), [([], 0), (["lost"], 1)])
-def test_the_exit_code_is_the_verdict(violations, code, monkeypatch, tmp_path, capsys):
-    report = replace(PASSED, violations=violations)
+@pytest.mark.parametrize(
+    ("violations", "doubts", "code"),
+    [([], [], 0), (["lost"], [], 1), ([], ["busy"], 2)],
+)
+def test_the_exit_code_is_the_verdict(
+    violations, doubts, code, monkeypatch, tmp_path, capsys
+):
+    report = replace(PASSED, violations=violations, doubts=doubts)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr(soak, "soak", lambda options, directory: report)
 
