@@ -51,6 +51,8 @@ class Flag(msgspec.Struct, frozen=True):
     kind: Callable[..., Any] = str
     stored_as: str | None = None
     heading: str = ""
+    may_be_empty: bool = False
+    """Whether an empty value means "none". Otherwise it is refused; see `Flags.first_empty`."""
     expand: Callable[["Flags", str], list[str]] | None = None
     """A function that turns the flag's value into further flags, as `-config` does with a file.
     These flags are parsed before the typed ones."""
@@ -92,6 +94,13 @@ def one_of(name: str, words: Sequence[str], text: str) -> Flag:
         return word
 
     return Flag(name, f"<{'|'.join(words)}>", text, kind=chosen)
+
+
+def free_text(
+    name: str, text: str, *, default: str | None = None, stored_as: str | None = None
+) -> Flag:
+    """Return a flag whose value is only for people to read, such as a reason."""
+    return Flag(name, "<text>", text, default, stored_as=stored_as, may_be_empty=True)
 
 
 def repeated(name: str, text: str, metavar: str = "<value>") -> Flag:
@@ -181,6 +190,28 @@ class Flags:
         args = self._parser.parse_args(self._normalize(arguments[:end]))
         args.program = arguments[end + 1 :]
         return args
+
+    def first_empty(self, arguments: Sequence[str]) -> str:
+        """Return the first flag or argument that is empty and must not be, or "" if there is none.
+
+        Such a value comes from a script's unset variable. Taken as "not given", it would choose all
+        nodes, the default namespace, or no expiry. Another program's words may be empty.
+        """
+        if self._program == "behind --":
+            arguments = arguments[: [*arguments, "--"].index("--")]
+        words = self._normalize(arguments)
+        end = [*words, "--"].index("--")
+        for word in words[:end]:
+            name, has_value, value = word[1:].partition("=")
+            if has_value and not (value.strip() or self.declared[name].may_be_empty):
+                return f"-{name}"
+        positionals = words[end + 1 :]
+        if self._program == "last":
+            positionals = positionals[:1]
+        for place, word in enumerate(positionals, 1):
+            if not word.strip():
+                return f"Argument {place}"
+        return ""
 
     def _normalize(self, arguments: Sequence[str]) -> list[str]:
         """Rewrite the arguments as `-name` or `-name=value`, then `--` and the positionals."""

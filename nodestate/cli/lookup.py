@@ -1,19 +1,21 @@
 """Resolve a typed id prefix or name to one node, job or other record.
 
+A read takes any prefix that only one record has. A write acts only on what was named in full: a
+whole name, or at least eight digits of an id. Otherwise a script that stops `web` twice would stop
+`web-prod`, and a mistyped `db1` would purge the node whose id begins so.
+
 Under `-namespace '*'`, finding a record moves the client into the record's namespace, so
 that the rest of the command is about that record.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from http import HTTPStatus
 from typing import Final, TypeVar
 
 import msgspec
 
+from nodestate.cli.flags import switch
 from nodestate.cli.session import (
-    EXIT_FAILED,
-    EXIT_OK,
     MORE_OF_ID,
     NAME_NAMESPACE,
     CommandError,
@@ -24,13 +26,12 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import (
     SHORT_ID,
     columns,
-    on_one_line,
     point_in_time,
     short_id,
     yes_no,
 )
 from nodestate.client import Client, Read
-from nodestate.errors import NodestateError, ResponseError
+from nodestate.errors import ResponseError
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import DEFAULT_NAMESPACE
@@ -42,10 +43,23 @@ from nodestate.wire.work import Allocation, JobStub
 
 T = TypeVar("T", NodeStub, Allocation, Evaluation, Deployment)
 Work = TypeVar("Work", Allocation, Evaluation, Deployment)
-Answer = TypeVar("Answer")
 
 PREFIX_LENGTH_MIN: Final = 2
 _TOO_SHORT: Final = "Identifier must contain at least two characters."
+
+
+def is_guess(prefix: str) -> bool:
+    """Say whether the start of an id is too short to name a record for a write."""
+    return len(prefix.replace("-", "")) < SHORT_ID
+
+
+def guess_text(noun: str, text: str, id_: str) -> str:
+    """Return the error for a write that got only the start of the id of this record."""
+    return (
+        f'{quoted(text)} only begins the id of {noun} "{id_}": '
+        f"a change takes at least {SHORT_ID} digits"
+    )
+
 
 # Namespaces
 
@@ -124,29 +138,28 @@ async def find_node(
     verbose: bool = True,
     described_as: str = "prefix or id",
     prefers_living: bool = True,
+    may_guess: bool = False,
 ) -> Read[Node]:
     """Find one node by its full id, or else by its exact name, or else by a prefix of its id.
 
-    In a large inventory, a mistyped or purged name such as `db1` is also the prefix of some id. So
-    a command that changes nodes never picks an external node by a prefix that looks like a name. It
-    does pick an ordinary node that way, as Nomad's commands do, but prints which node it picked.
+    A write passes `may_guess` only if it will show the node and ask, or will change nothing.
     """
     matched = "Name"
     stubs = await nodes_called(client, text, prefers_living=prefers_living)
-    is_guess = False
     if not stubs:
         if len(text) < PREFIX_LENGTH_MIN:
             raise NoNodeError(_TOO_SHORT)
         matched = "Prefix"
         stubs = await nodes_with_prefix(client, text)
-        is_guess = could_be_name(text) and not session.only_reads
-    hint = "'nodestate node status' lists them"
-    if is_guess and stubs and all(one.external for one in stubs):
-        stubs = []
-        hint += f"; an external node takes its name, or {SHORT_ID} characters of its id"
+        if stubs and is_guess(text) and not (session.only_reads or may_guess):
+            raise NoNodeError(
+                f"No node is named {quoted(text)}",
+                hint=f"a change takes a node's name, or at least {SHORT_ID} digits of its id",
+            )
     if not stubs:
         raise NoNodeError(
-            f"No node(s) with {described_as} {quoted(text)} found", hint=hint
+            f"No node(s) with {described_as} {quoted(text)} found",
+            hint="'nodestate node status' lists them",
         )
     if len(stubs) > 1:
         table = stub_table(newest_first(stubs), verbose=verbose)
@@ -155,18 +168,7 @@ async def find_node(
         else:
             hint = "give more of the id" if verbose else MORE_OF_ID
         raise CommandError(f"{matched} matched multiple nodes\n\n{table}", hint=hint)
-    (stub,) = stubs
-    if is_guess:
-        session.console.error(
-            f'No node is named {quoted(text)}; it begins the id of node "{stub.id}"'
-            f" ({on_one_line(stub.name)})"
-        )
-    return await client.nodes.read(stub.id).answer()
-
-
-def could_be_name(prefix: str) -> bool:
-    """Say whether the start of an id looks like a machine's name, as `db1` and `dc01` do."""
-    return len(prefix.replace("-", "")) < SHORT_ID and prefix[:1].isalpha()
+    return await client.nodes.read(stubs[0].id).answer()
 
 
 async def nodes_called(
@@ -233,40 +235,42 @@ def stub_table(stubs: Sequence[NodeStub], *, verbose: bool) -> str:
     return columns(rows)
 
 
-def confirm(session: Session, doing: str, cancelled: str) -> None:
+def confirm(
+    session: Session, doing: str, cancelled: str, unanswered: CommandError | None = None
+) -> None:
     """Ask the user to confirm, and raise `DeclinedError` unless the answer is exactly `y`."""
-    answer = session.ask(f"Are you sure you want to {doing}? [y/N]")
+    answer = session.ask(f"Are you sure you want to {doing}? [y/N]", unanswered)
     if answer == "y":
         return
-    text, code = "For confirmation, an exact 'y' is required.", EXIT_OK
+    text = "For confirmation, an exact 'y' is required."
     if not answer or answer[0] in "nN":
         text = cancelled
     elif answer[0] not in "yY" or len(answer) == 1:
-        text, code = f"No confirmation detected. {text}", EXIT_FAILED
+        text = f"No confirmation detected. {text}"
     session.console.output(text)
-    raise DeclinedError(code)
+    raise DeclinedError
 
 
 # Jobs
 
-_JOB_KINDS: Final[dict[str, Callable[[JobStub], bool]]] = {
-    "job": lambda _: True,
-    "parameterized job": lambda stub: stub.parameterized_job,
-    "periodic job": lambda stub: stub.periodic and not stub.parameterized_job,
-}
+WHOLE_ID_FLAG: Final = switch("yes", "ask nothing, and take only a whole id")
 
 
-async def find_job_id(client: Client, text: str, *, kind: str = "job") -> str:
-    """Find one job by exact id or, failing that, by prefix among the jobs of a kind."""
+async def find_job_id(
+    session: Session, client: Client, text: str, *, asks_to: str = ""
+) -> str:
+    """Find one job by its whole id or, for a read, by a prefix.
+
+    A write with `asks_to`, such as "stop", asks whether the job with that prefix is meant. `-yes`
+    does not answer this question.
+    """
     text = text.strip()
-    if not text:
-        raise CommandError("The job's id is empty")
     listed = await client.jobs.list(prefix=text)
     exact = [stub for stub in listed if stub.id == text]
-    stubs = exact or [*filter(_JOB_KINDS[kind], listed)]
+    stubs = exact or listed
     if not stubs:
         raise CommandError(
-            f"No {kind}(s) with prefix or id {quoted(text)} found",
+            f"No job(s) with prefix or id {quoted(text)} found",
             hint="'nodestate job status' lists those of the namespace",
         )
     if len(stubs) > 1:
@@ -275,33 +279,19 @@ async def find_job_id(client: Client, text: str, *, kind: str = "job") -> str:
             f"Prefix matched multiple jobs\n\n{table}",
             hint=NAME_NAMESPACE if exact else MORE_OF_ID,
         )
+    (stub,) = stubs
+    if not (exact or session.only_reads):
+        refusal = CommandError(
+            f"No job has the id {quoted(text)}",
+            hint=f"a change takes a job's whole id, such as {quoted(stub.id)}",
+        )
+        if not asks_to or session.args.yes:
+            raise refusal
+        doing = f'{asks_to} job "{stub.id}"'
+        confirm(session, doing, f"Cancelling {session.command}", unanswered=refusal)
     if client.namespace == "*":
-        client.namespace = stubs[0].namespace
-    return stubs[0].id
-
-
-async def act_on_job(
-    client: Client, text: str, act: Callable[[str], Awaitable[Answer]], *, kind: str
-) -> Answer:
-    """Call `act` with the text as a job's id, and look for a prefix only if there is no such job.
-
-    A token for dispatching may not be allowed to list jobs.
-    """
-    missing = None
-    if client.namespace != "*":
-        try:
-            return await act(text)
-        except ResponseError as error:
-            if error.status != HTTPStatus.NOT_FOUND:
-                raise
-            missing = error
-    try:
-        job_id = await find_job_id(client, text, kind=kind)
-    except NodestateError:
-        if missing:  # the list could not be read
-            raise missing from None
-        raise
-    return await act(job_id)
+        client.namespace = stub.namespace
+    return stub.id
 
 
 def job_table(stubs: Sequence[JobStub], *, with_namespace: bool) -> str:
@@ -333,24 +323,11 @@ def status_text(status: str, *, is_stopped: bool) -> str:
     return f"{status} (stopped)" if is_stopped else status
 
 
-def confirm_job(session: Session, named: str, job_id: str, *, doing: str) -> None:
-    """Ask before acting on a job that was named by a prefix only; raises `DeclinedError`."""
-    if session.args.yes or named.strip() == job_id:
-        return
-    answer = session.ask(f'Are you sure you want to {doing} "{job_id}"? [y/N]')
-    if answer != "y":
-        session.console.output(
-            "For confirmation, an exact 'y' is required."
-            if answer and answer[0] not in "nN"
-            else f"Cancelling {session.command}"
-        )
-        raise DeclinedError(EXIT_OK)
-
-
 # Allocations, evaluations and deployments
 
 
 async def find_by_id(
+    session: Session,
     client: Client,
     text: str,
     ask: Callable[[str], Awaitable[Sequence[Work]]],
@@ -383,6 +360,8 @@ async def find_by_id(
         raise CommandError(
             f"Prefix matched multiple {noun}s\n\n{table(matching)}", hint=MORE_OF_ID
         )
+    if is_guess(text) and not session.only_reads:
+        raise CommandError(guess_text(noun, text, matching[0].id))
     if client.namespace == "*":
         client.namespace = matching[0].namespace
     return matching[0]

@@ -163,6 +163,8 @@ def execute(arguments: Sequence[str], session: Session) -> int:
     session = msgspec.structs.replace(session, command=command.words)
     try:
         session = msgspec.structs.replace(session, args=flags.parse(rest))
+        if empty := flags.first_empty(rest):
+            raise session.refuse(f"{empty} is empty: give a value, or leave it out")
         outcome = command.run(session)
         if isinstance(outcome, Coroutine):
             outcome = ResolvingLoop.run(outcome)

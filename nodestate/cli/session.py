@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import msgspec
 
-from nodestate.cli.flags import Flag, Flags, Program, refuse_dash, switch, under
+from nodestate.cli.flags import (
+    Flag,
+    Flags,
+    Program,
+    free_text,
+    refuse_dash,
+    switch,
+    under,
+)
 from nodestate.cli.terminal import Console, point_in_time
 from nodestate.cli.times import FORMS, FORMS_AHEAD, is_local, parse_time
 from nodestate.clock import Clock, IdSource
@@ -75,10 +83,7 @@ class CommandError(Exception):
 
 
 class DeclinedError(Exception):
-    """Ends a command without a message, because the user has not answered yes."""
-
-    def __init__(self, exit_code: int) -> None:
-        self.exit_code = exit_code
+    """Fails a command without a further message, because the user has not answered yes."""
 
 
 class Session(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,12 +117,12 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         """Return an error for invalid usage, with a pointer to `-help`."""
         return CommandError(f"{text}\n{self.usage_hint()}")
 
-    def ask(self, question: str) -> str:
-        """Prompt the user; fail the command if there is no input."""
+    def ask(self, question: str, unanswered: CommandError | None = None) -> str:
+        """Prompt the user. Without input, raise `unanswered`, or an error that names `-yes`."""
         answer = self.console.ask(question)
         if answer is None:
             self.console.output("")
-            raise CommandError(
+            raise unanswered or CommandError(
                 "Nobody answered, and nothing was changed: -yes goes on without asking"
             )
         return answer
@@ -141,7 +146,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
     def with_args(self, **values: object) -> "Session":
         """Return a copy in which these flags have other values."""
-        args = argparse.Namespace(**{**vars(self.args), **values})
+        args = argparse.Namespace()
+        vars(args).update(vars(self.args), **values)  # a flag may be called `self`
         return msgspec.structs.replace(self, args=args)
 
     def client(self, cluster_id: str = "") -> "Client":
@@ -329,9 +335,13 @@ _COUNTS: Final = {
 }
 """How Nomad's errors word a command's number of arguments, by the minimum and the maximum."""
 _STALE: Final = switch("stale", "answer even without a leader", stored_as="reads_stale")
-_REASON: Final = Flag("m", "<text>", "why, for the history", stored_as="history_reason")
+_REASON: Final = free_text("m", "why, for the history", stored_as="history_reason")
 _TEMPLATE: Final = Flag(
-    "t", "<template>", "format with a Go template", stored_as="template"
+    "t",
+    "<template>",
+    "format with a Go template",
+    stored_as="template",
+    may_be_empty=True,
 )
 _PAST: Final = (
     Flag("at", "<time>", "as it was then: 2h, 14:00, 'yesterday 14:00'"),
@@ -455,8 +465,8 @@ class Command:
                 self.before_client(session)
                 async with session.client() as client:
                     return await self._function(session, client, *given)
-        except DeclinedError as declined:
-            return declined.exit_code
+        except DeclinedError:
+            return EXIT_FAILED
 
     def _takes(self) -> str:
         if self.takes:
@@ -495,7 +505,12 @@ def connection_flags() -> list[Flag]:
             "server to ask, or several with commas between: the first that answers; "
             f"else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}",
         ),
-        Flag("token", "<secret>", "token; else NODESTATE_TOKEN, NOMAD_TOKEN"),
+        Flag(
+            "token",
+            "<secret>",
+            "token; else NODESTATE_TOKEN, NOMAD_TOKEN",
+            may_be_empty=True,
+        ),
         Flag("region", "<name>", "region to ask for"),
         Flag(
             "namespace", "<name>", "namespace of jobs and their allocations; * for all"
@@ -508,6 +523,7 @@ def connection_flags() -> list[Flag]:
             "tls-server-name",
             "<name>",
             "name in the server's certificate; else NOMAD_TLS_SERVER_NAME",
+            may_be_empty=True,
         ),
         switch("tls-skip-verify", "do not verify the server; else NOMAD_SKIP_VERIFY"),
         switch("no-color", "write without colour; else NO_COLOR"),

@@ -50,7 +50,7 @@ def everywhere(site, run):
         "job eval solo",
         "job scale -detach solo 2",
         "job stop solo",
-        "job dispatch -detach mail",
+        "job dispatch -detach mailer",
         "job periodic force -detach nightly",
         "history job solo",
     ],
@@ -64,7 +64,7 @@ async def test_a_job_id_that_only_one_namespace_has_is_resolved(site, everywhere
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("line", ["status same", "stop same", "dispatch same"])
+@pytest.mark.parametrize("line", ["status same", "stop same"])
 async def test_jobs_with_one_id_are_listed_with_their_namespaces(everywhere, line):
     ran = await everywhere(f"job {line}")
 

@@ -179,32 +179,6 @@ async def test_the_allocations_of_a_job_are_listed(job, api):
     assert [line.partition("|")[0] for line in table] == ["ID", listed["ID"][:8]]
 
 
-@pytest.mark.slow
-async def test_a_prefix_resolves_to_the_parent_job_even_when_it_has_children(job, api):
-    await job("run", "-", PRINT)
-    await job("run", "-", CLOCK)
-    await job("run", "-detach -", job_body("printer"))
-
-    for _ in range(2):
-        assert (await job("dispatch", "-detach -meta page=1 pri")).code == 0
-        assert (await job("periodic force", "-detach clo")).code == 0
-        api.clock.suspend(1)
-
-    parents = [one.parent_id for one in api.replica.state().jobs.values()]
-    assert (parents.count("print"), parents.count("clock")) == (2, 2)
-    assert "No parameterized job(s)" in (await job("dispatch", "clo")).err
-    assert "Specified job" in (await job("dispatch", "printer")).err
-
-
-async def test_periodic_force_by_prefix_finds_the_child_of_a_parameterized_periodic_job(
-    job,
-):
-    await job("run", "-", {**CLOCK, "ParameterizedJob": {}})
-    await job("dispatch", "-detach clock")
-
-    assert (await job("periodic force", "-detach clo")).code == 0
-
-
 async def test_a_dispatch_refused_with_403_looks_up_no_job_by_prefix(scripted, run):
     scripted.on("/v1/job/pri/dispatch", Answer("Permission denied", status=403))
 

@@ -58,16 +58,6 @@ async def test_a_failed_deployment_of_an_earlier_version_does_not_fail_job_run(s
     assert (ran.code, "Monitoring deployment" in ran.out) == (0, False)
 
 
-async def test_run_does_not_wait_for_the_health_of_a_job_without_an_update_block(site):
-    job = service(BROKEN)
-    del job["TaskGroups"][0]["Update"]
-
-    ran = await typing(site, "job run -", job)
-
-    assert (ran.code, "Monitoring deployment" in ran.out) == (0, False)
-    assert "nodestate deployment status -monitor" in ran.out
-
-
 @pytest.mark.slow
 async def test_job_plan_lists_the_steps_of_the_rollout(site):
     ran = await typing(site, "job plan -", service("2", Canary=1))
@@ -232,16 +222,6 @@ async def test_invalid_scale_revert_history_or_promote_arguments_are_explained(
 
     assert (ran.code, ran.out) == (1, "")
     assert complaint in ran.err
-
-
-@pytest.mark.parametrize("line", ["deployment fail", "job promote", "alloc stop"])
-async def test_an_empty_id_argument_is_refused(run, line):
-    ran = await run(*line.split(), "")
-
-    assert ran.err in {
-        "Identifier must contain at least two characters.\n",
-        "The job's id is empty\n",
-    }
 
 
 @pytest.mark.sweep

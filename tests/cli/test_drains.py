@@ -89,12 +89,12 @@ async def test_drain_with_json_prints_the_servers_response(served, run):
     ("typed", "code", "text", "writes"),
     [
         ("y\n", 0, f'Node "{NODE_ID}" drain strategy set\n', 1),
-        ("n\n", 0, "Canceling drain toggle\n", 0),
-        ("No\n", 0, "Canceling drain toggle\n", 0),
-        ("\n", 0, "Canceling drain toggle\n", 0),
+        ("n\n", 1, "Canceling drain toggle\n", 0),
+        ("No\n", 1, "Canceling drain toggle\n", 0),
+        ("\n", 1, "Canceling drain toggle\n", 0),
         ("", 1, "\n", 0),
-        ("yes\n", 0, EXACT_Y, 0),
-        ("Yes\n", 0, EXACT_Y, 0),
+        ("yes\n", 1, EXACT_Y, 0),
+        ("Yes\n", 1, EXACT_Y, 0),
         ("Y\n", 1, f"No confirmation detected. {EXACT_Y}", 0),
         ("what\n", 1, f"No confirmation detected. {EXACT_Y}", 0),
     ],
@@ -273,10 +273,40 @@ async def test_only_a_cancelled_drain_fails_the_monitor(served, run, how, status
     assert ("Drain complete" in ran.out) is not bool(code)
 
 
-async def test_drain_monitor_says_when_the_node_is_not_draining(served, run):
+@pytest.mark.parametrize(
+    ("last", "eligibility", "code"),
+    [
+        (None, "ineligible", 1),
+        ({"Status": "canceled"}, "ineligible", 1),
+        ({"Status": "complete"}, "eligible", 1),
+        ({"Status": "complete"}, "ineligible", 0),
+    ],
+)
+async def test_drain_monitor_without_a_drain_succeeds_only_on_a_drained_node(
+    served, run, last, eligibility, code
+):
+    served.on(NODE, Answer(node(LastDrain=last, SchedulingEligibility=eligibility)))
+
     ran = await run("node drain -monitor", NODE_ID)
 
-    assert (ran.code, ran.out, ran.err) == (0, "", "No drain strategy set\n")
+    assert (ran.code, "No drain strategy set" in ran.err) == (code, bool(code))
+
+
+@pytest.mark.parametrize(
+    ("job_type", "desired", "code", "reads"),
+    [("service", "run", 1, 1), ("system", "run", 0, 2), ("system", "stop", 0, 3)],
+)
+async def test_drain_monitor_after_a_complete_drain_looks_at_the_work_that_is_left(
+    served, run, job_type, desired, code, reads
+):
+    drained = node(LastDrain={"Status": "complete"}, SchedulingEligibility="ineligible")
+    left = allocation(DesiredStatus=desired, Job={"Type": job_type, "Version": 0})
+    served.on(NODE, Answer(drained))
+    served.on(f"{NODE}/allocations", Answer([left]), Answer([left]), Answer([]))
+
+    ran = await run("node drain -monitor", NODE_ID)
+
+    assert (ran.code, len(served.queries(f"{NODE}/allocations"))) == (code, reads)
 
 
 async def test_drain_monitor_does_not_believe_a_replica_that_lacks_the_drain(

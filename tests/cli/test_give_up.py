@@ -38,8 +38,30 @@ def in_doubt(api):
     return sorted(state.nodes[key].name for key in state.doubted_keys)
 
 
-async def test_give_up_without_arguments_gives_up_all_nodes_in_doubt(api, run):
-    first, again = await run("node give-up"), await run("node give-up")
+@pytest.mark.parametrize(
+    ("typed", "code", "left"),
+    [("y\n", 0, []), ("n\n", 1, ["web1", "web2"]), ("", 1, ["web1", "web2"])],
+)
+async def test_give_up_without_names_lists_the_nodes_and_asks(
+    api, run, typed, code, left
+):
+    ran = await run("node give-up", typed=typed)
+
+    table, _ = ran.out.split("Are you sure you want to give up 2 nodes?")
+    assert ("web1" in table, "web2" in table) == (True, True)
+    assert (ran.code, in_doubt(api)) == (code, left)
+
+
+async def test_giving_up_a_node_that_has_returned_fails(api, run):
+    await api.register(Name="web1")
+
+    ran = await run("node give-up web1")
+
+    assert (ran.code, "keeps its work" in ran.err) == (1, True)
+
+
+async def test_give_up_with_yes_gives_up_all_nodes_in_doubt(api, run):
+    first, again = await run("node give-up -yes"), await run("node give-up")
 
     assert set(first.out.splitlines()) == {
         f'Node "{one}" given up' for one in (NODE_ID, OTHER_ID)

@@ -53,7 +53,7 @@ def test_import_prints_the_same_report_as_check_and_refuses_a_second_run(run, da
     ("words", "said"),
     [
         ((KEYSTORE, "-keyring=keys"), "mutually exclusive"),
-        (("-keyring=",), "needs the name of a file"),
+        (("-keyring=",), "-keyring is empty"),
         ((f"-keyring={__file__}",), "is no file of Nomad's keystore"),
     ],
 )

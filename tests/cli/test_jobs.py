@@ -151,7 +151,7 @@ async def test_job_run_prints_validation_errors_without_the_http_status(
 async def test_a_job_is_evaluated(served, run, words, forced):
     served.on("/v1/jobs", Answer([job_stub()]))
 
-    assert (await run("job eval", *words, "we")).out.splitlines() == FOLLOWED
+    assert (await run("job eval", *words, "web")).out.splitlines() == FOLLOWED
     assert served.bodies("/v1/job/web/evaluate") == [
         {"JobID": "web", "EvalOptions": {"ForceReschedule": forced}}
     ]
@@ -590,11 +590,21 @@ async def test_job_stop_by_prefix_asks_for_confirmation(
     ran = await run("job stop -detach we", typed=typed)
 
     assert ran.out == f'Are you sure you want to stop job "web"? [y/N] {text}'
-    assert (ran.code, len(deletions(stoppable))) == (0, count)
+    assert (ran.code, len(deletions(stoppable))) == (0 if count else 1, count)
 
 
-async def test_the_yes_flag_skips_the_confirmation_of_job_stop(stoppable, run):
-    assert (await run("job stop -yes -detach w")).out == f"{EVAL_ID}\n"
+@pytest.mark.parametrize(("flag", "typed"), [("-yes", "y\n"), ("-detach", "")])
+async def test_job_stop_by_prefix_is_refused_with_yes_or_without_an_answer(
+    stoppable, run, flag, typed
+):
+    ran = await run(f"job stop {flag} w", typed=typed)
+
+    assert (ran.code, ran.err, deletions(stoppable)) == (
+        1,
+        'No job has the id "w"\n',
+        [],
+    )
+    assert '"web"' in ran.hint
 
 
 # `job status`: the list, and one job with what has become of it.

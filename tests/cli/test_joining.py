@@ -125,7 +125,7 @@ async def test_the_join_tokens_ca_overrides_the_configured_ca_which_overrides_th
     ("flags", "said"),
     [
         (f"-join {TOKEN[:-1]}", "not of the form"),
-        ("-join=", "not of the form"),
+        ("-join=", "-join is empty"),
         ("-join-file /no/such/file", "cannot be read"),
         (f"-join-file {TOKEN}", "belongs in -join"),
         (f"-token {TOKEN} -address http://127.0.0.1:0", "belongs in -join"),

@@ -376,7 +376,8 @@ async def test_prune_spares_a_renamed_node_and_a_node_named_total(api, run):
     [
         (f"{IMPORT} -yes -prune=Name==web1", "Name\n", "has no machines"),
         (f"{IMPORT} -yes -prune=Nmae==a", "a", "Nmae"),
-        (f"{IMPORT} -yes -prune=", "a", "takes a filter"),
+        (f"{IMPORT} -yes -prune=", "a", "-prune is empty"),
+        (f"{IMPORT} -prune -yes", "a", "takes a filter"),
         (f"{IMPORT} -prune=Name==b", "a", "Nobody answered"),
         (f"{IMPORT} -plan -json", "a", "-json shows no plan"),
         (f"{IMPORT} -ttl 1ms", SHEET, "A flag is wrong: TTL"),

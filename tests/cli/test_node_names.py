@@ -75,8 +75,7 @@ def meant_id(fleet, text, *, is_changing):
     found = [one for one, (name, _) in fleet.items() if name == text]
     if not found and len(text) > 1:
         found = [one for one in fleet if one.startswith(text)]
-        is_like_a_name = len(text) < 8 and text[0].isalpha()
-        if is_changing and is_like_a_name and any(fleet[one][1] for one in found):
+        if is_changing and len(text) < 8:
             return None
     return found[0] if len(found) == 1 else None
 
@@ -118,15 +117,16 @@ async def test_every_command_resolves_an_id_like_name_to_the_same_node(
         assert meant or ran.code == 1
 
 
-async def test_a_repeated_purge_removes_no_other_external_node(api, run):
-    await add(api, DB1, "db1", is_external=True)
-    await add(api, MAIL, "mail", is_external=True)
+@pytest.mark.parametrize("is_external", [True, False])
+async def test_a_repeated_purge_removes_no_other_node(api, run, is_external):
+    await add(api, DB1, "db1", is_external=is_external)
+    await add(api, MAIL, "mail", is_external=is_external)
 
     first = await run("node purge -yes db1")
     again = await run("node purge -yes db1")
 
     assert (first.code, again.code, names(api)) == (0, 1, ["mail"])
-    assert "8 characters of its id" in again.hint
+    assert "8 digits of its id" in again.hint
     assert (await run("node purge -yes db1-e0-00")).code == 1
     assert (await run("node purge -yes db1e0000")).code == 0
 
@@ -139,17 +139,18 @@ async def test_a_name_wins_over_the_id_of_an_ordinary_node(api, run, words):
     assert DB1 in (await run(f"{words} -json db1")).out
 
 
-@pytest.mark.parametrize(("text", "is_told"), [("db1e000", True), ("db1e0000", False)])
-async def test_a_write_by_a_short_id_prefix_prints_the_nodes_name(
-    api, run, text, is_told
+@pytest.mark.parametrize("words", ["node purge", "node drain -enable -detach"])
+@pytest.mark.parametrize(("typed", "code"), [("y\n", 0), ("n\n", 1), ("", 1)])
+async def test_a_short_id_prefix_needs_an_answered_question(
+    api, run, words, typed, code
 ):
     await add(api, MAIL, "mail", is_external=False)
+    before = dict(api.services.view.state().nodes)
 
-    changed = await run(f"node eligibility -disable {text}")
+    ran = await run(f"{words} db1", typed=typed)
 
-    assert changed.out.startswith(f'Node "{MAIL}" scheduling eligibility set')
-    assert ("(mail)" in changed.err) is is_told
-    assert (await run(f"node status -json {text}")).err == ""
+    assert (ran.code, f'"{MAIL}" (mail)?' in ran.out) == (code, True)
+    assert (dict(api.services.view.state().nodes) == before) == bool(code)
 
 
 @pytest.mark.parametrize("is_external", [False, True])

@@ -68,7 +68,7 @@ async def test_node_evaluate_lists_the_new_evaluations_or_says_there_are_none(
 async def test_a_purge_asks_first(served, run):
     ran = await run("node purge f7476465", typed="n\n")
 
-    assert ran.code == 0
+    assert ran.code == 1
     assert ran.out == (
         f'Are you sure you want to purge node "{NODE_ID}" (web1)? [y/N] Canceling purge\n'
     )

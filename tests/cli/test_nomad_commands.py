@@ -194,7 +194,7 @@ async def test_top_level_status_prints_the_same_as_each_record_types_status_comm
         ("abc", {"jobs": ["abc1"], "evals": ["abd0"]}, "Error querying job: "),
         ("ab", {"jobs": ["abc"], "nodes": ["abcd"]}, '"ab"\n  job abc\n  node abcd\n'),
         ("ab", {"jobs": None, "vars": ["abc"]}, 'Unable to resolve ID: "ab"'),
-        (" ", {"jobs": ["web"]}, "The id is empty"),
+        (" ", {"jobs": ["web"]}, "Argument 1 is empty"),
     ],
 )
 async def test_status_prefers_a_whole_id_and_never_guesses(

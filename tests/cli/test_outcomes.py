@@ -154,10 +154,10 @@ async def test_a_scheduler_that_runs_is_not_mentioned(site):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("flags", "stream"), [("-wait", io.StringIO), ("", Terminal)])
-async def test_a_waiting_job_run_exits_with_1_if_the_service_cannot_start(
-    site, flags, stream
-):
+@pytest.mark.parametrize(
+    ("flags", "stream"), [("", io.StringIO), ("-wait", io.StringIO), ("", Terminal)]
+)
+async def test_job_run_exits_with_1_if_the_service_cannot_start(site, flags, stream):
     job = plain(BROKEN)
     job["TaskGroups"][0]["ReschedulePolicy"] = {"Attempts": 0, "Unlimited": False}
     task = start(site, f"job run {flags} -", job, out=stream())
@@ -182,20 +182,14 @@ async def test_job_run_on_a_terminal_shows_a_stuck_deployments_progress_deadline
 
 @pytest.mark.slow
 @pytest.mark.sweep
-@pytest.mark.parametrize("line", ["job revert -wait web 0", "job scale -wait web 2"])
-async def test_revert_and_scale_can_wait_too(site, line):
+@pytest.mark.parametrize("line", ["job revert web 0", "job scale web 2"])
+async def test_revert_and_scale_follow_the_deployment_too(site, line):
     await site.deploy(plain())
     await site.deploy(plain("2"))
 
     ran = await typing(site, line)
 
     assert (ran.code, ran.out.endswith("completed successfully\n")) == (0, True)
-
-
-async def test_job_run_on_a_terminal_returns_at_once_with_wait_false(site):
-    ran = await typing(site, "job run -wait=false -", plain(BROKEN), out=Terminal())
-
-    assert (ran.code, "Follow the rollout with" in ran.out) == (0, True)
 
 
 async def test_job_run_wait_says_that_a_batch_job_has_no_deployment(site):
@@ -473,3 +467,19 @@ async def test_a_restored_deployment_is_not_taken_for_that_of_a_new_version(site
     ran = await typing(site, "job run -wait -", all_at_once)
 
     assert (ran.code, "no deployment" in ran.out) == (0, True)
+
+
+async def test_drain_monitor_succeeds_once_a_holds_drain_is_over(site):
+    await typing(site, f"node hold add -owner me -drain {NODE_ID}")
+    await site.come_to_rest()
+    held = await typing(site, f"node drain -monitor {NODE_ID}")
+    await typing(site, f"node hold release -owner me {NODE_ID}")
+    released = await typing(site, f"node drain -monitor {NODE_ID}")
+
+    assert (held.code, "have stopped" in held.out, released.code) == (0, True, 1)
+
+
+async def test_eval_status_does_not_drop_monitor_for_json(site):
+    ran = await typing(site, "eval status -monitor -json 2ae0e6a5")
+
+    assert (ran.code, "cannot be used with -json" in ran.err) == (1, True)

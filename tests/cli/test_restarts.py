@@ -550,8 +550,9 @@ async def test_continuing_after_a_failure_needs_a_typed_yes_and_still_exits_with
 async def test_the_user_can_be_asked_between_batches(agents, typed, times):
     ran = await agents.restart("-batch-wait ask", typed=typed)
 
-    assert (ran.code, [*agents.restarted_s.values()]) == (0, times)
-    assert ("successfully" in ran.out) == (len(times) == 3)
+    assert [*agents.restarted_s.values()] == times
+    ending = (0, True) if len(times) == 3 else (1, False)
+    assert (ran.code, "successfully" in ran.out) == ending
 
 
 @pytest.mark.sweep

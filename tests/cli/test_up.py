@@ -121,7 +121,7 @@ def test_up_names_a_port_in_use_and_leaves_no_config_in_the_data_directory(tmp_p
 
 
 def test_local_silence_requires_a_node_name_or_a_filter():
-    ran = run_command(["local", "silence", "-filter= "])
+    ran = run_command(["local", "silence"])
 
     assert (ran.code, "Give a node's name, or -filter" in ran.err) == (1, True)
 
@@ -274,7 +274,7 @@ def test_acls_are_not_added_to_a_cluster_that_was_started_without(tmp_path):
         ([f"-from={OF_NOMAD}", "-node"], "A rehearsal takes neither -node nor -demo"),
         ([f"-from={OF_NOMAD}", "-demo"], "A rehearsal takes neither -node nor -demo"),
         ([f"-from={OF_NOMAD}", "-nodes=1"], "nor -nodes"),
-        (["-from="], "-from needs the name of a snapshot file"),
+        (["-from="], "-from is empty"),
         ([f"-from={__file__}"], "neither a snapshot of Nomad nor one of nodestate"),
     ],
 )

@@ -59,7 +59,7 @@ def test_up_binds_to_loopback_by_default_and_allows_real_agents(up, started, fla
     ]
 
 
-@pytest.mark.parametrize("host", ["", "::", "localhost", "192.0.2.1", "0.0.0.0:4646"])
+@pytest.mark.parametrize("host", ["::", "localhost", "192.0.2.1", "0.0.0.0:4646"])
 def test_bind_accepts_only_the_loopback_or_the_wildcard_address(up, started, host):
     ran = up(f"-bind={host}")
 

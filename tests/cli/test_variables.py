@@ -193,13 +193,13 @@ async def test_bad_input_writes_nothing_and_quotes_no_value(var, rest, typed, sa
     assert (await var("list")).out == "No variables found\n"
 
 
-async def test_var_put_takes_a_dash_before_items_as_the_path_and_hints_at_the_in_flag(
-    var,
-):
-    put = await var("put", "- k=v")
+async def test_var_put_takes_a_dash_before_items_as_standard_input(var):
+    typed = '{"Path": "app", "Items": {"a": "b"}}'
 
-    assert (put.code, "-in" in put.err) == (0, True)
-    assert (await shown(var, "-"))["Items"] == {"k": "v"}
+    put = await var("put", "-json - k=v", typed=typed)
+
+    written = json.loads(put.out)
+    assert (written["Path"], written["Items"]) == ("app", {"a": "b", "k": "v"})
 
 
 @pytest.mark.parametrize("line_end", ["\r\n", "\r", " \n"])

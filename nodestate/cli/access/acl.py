@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 from msgspec.structs import astuple
 
-from nodestate.cli.flags import Flag, duration, repeated, switch
+from nodestate.cli.flags import Flag, duration, free_text, repeated, switch
 from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.cli.terminal import NONE, columns, go_time, pairs, yes_no
 from nodestate.client import Client
@@ -78,7 +78,7 @@ _AccessorId = Annotated[str, "<accessor id>"]
 
 def _token_flags(*, default_type: str) -> list[Flag]:
     return [
-        Flag("name", "<name>", "a descriptive name", default=""),
+        Flag("name", "<name>", "a descriptive name", default="", may_be_empty=True),
         Flag("type", "<client|management>", "the token's type", default=default_type),
         repeated("policy", "name of a policy; may be given many times"),
         repeated("role-id", "id of a role; may be given many times"),
@@ -244,7 +244,7 @@ async def _delete_token(
     "-description 'May read nodes' reader reader.hcl",
     does="write",
     flags=[
-        Flag("description", "<text>", "what the policy is for", default=""),
+        free_text("description", "what the policy is for", default=""),
         Flag(
             "job",
             "<id>",
@@ -345,7 +345,7 @@ NO_FLAG: Final = "Please provide at least one flag to update the ACL role"
 
 _ROLE_FLAGS: Final = [
     Flag("name", "<name>", "the name that tokens link to", default=""),
-    Flag("description", "<text>", "what the role is for", default=""),
+    free_text("description", "what the role is for", default=""),
     repeated("policy", "name of a policy; may be given many times"),
 ]
 

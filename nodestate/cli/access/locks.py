@@ -60,7 +60,7 @@ def _arguments(
     if words and words[0].startswith("@"):
         read = read_variable(session, words.pop(0)[1:], None)
         words = words[words[:1] == ["--"] :]
-    if not (path or read.path) or not words:
+    if not (path or read.path) or not any(words):
         raise session.refuse("This command takes a <path> or a @file, and a <command>")
     if words[0].startswith("-"):
         raise session.refuse(f"Flags go before the path: {words[0]}")

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.cli.flags import Flag
+from nodestate.cli.flags import free_text
 from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.cli.specifications import known_keys, read_block, read_specification
 from nodestate.cli.terminal import columns, pairs
@@ -88,7 +88,7 @@ async def _status(session: Session, client: Client, namespace: str) -> None:
     "namespace apply",
     '-description "For the night shift" ops',
     does="write",
-    flags=[Flag("description", "<text>", "what the namespace is for")],
+    flags=[free_text("description", "what the namespace is for")],
     error_prefix="Error applying namespace",
 )
 async def _apply(session: Session, client: Client, name_or_path: str) -> None:

@@ -93,11 +93,6 @@ def _to_put(session: Session, words: list[str]) -> VariableShown:
     """
     args = session.args
     is_path = words and words[0] != STANDARD_INPUT and not words[0].startswith("@")
-    if words[:1] == [STANDARD_INPUT] and words[1:] and not getattr(args, "in"):
-        is_path = True
-        session.console.error(
-            'Warning: "-" is the path; with -in, it stands for standard input'
-        )
     path = words.pop(0) if is_path else ""
     if not words:
         raise session.refuse(

@@ -67,7 +67,8 @@ def _setting_flags() -> Iterator[Flag]:
                 text = f"{text} (default {field.default})"
             words = "file or dir" if is_path(setting) else "|".join(words_of(setting))
             metavar = f"<{words or 'value'}>"
-            yield Flag(name, metavar, text, heading=heading)
+            # `load_config` knows which settings may be empty.
+            yield Flag(name, metavar, text, heading=heading, may_be_empty=True)
 
 
 @command(

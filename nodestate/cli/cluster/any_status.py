@@ -57,8 +57,6 @@ async def _identify(client: Client, text: str) -> tuple[str, str]:
     If `text` names a node, and no other kind of record matches, `text` itself is returned as the
     id.
     """
-    if not text:
-        raise CommandError("The id is empty")
     found = await client.search.by_prefix(text)
     # Servers match ids by whole bytes and ignore an odd last digit, so check the prefix again.
     in_any_case = [

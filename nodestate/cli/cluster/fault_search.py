@@ -77,7 +77,7 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
     takes="no arguments; a command to run goes behind --",
     error_code=EXIT_USAGE,
     flags=[
-        Flag("setup", "<command>", "run once, to make the state that each run begins with"),
+        Flag("setup", "<command>", "run once, to make the state that each run begins with", may_be_empty=True),
         Flag("check", "<command>", "run after each run; its failure is a finding"),
         Flag("nodes", "<n>", f"simulated nodes (default {NODES_DEFAULT}, or 0 with -snapshot)", kind=int),
         Flag("snapshot", "<file>", "begin with this state, of Nomad or nodestate"),
@@ -86,7 +86,7 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
         switch("shutdown", "the command's exit takes its node down, so no work may run there by then; implies -self"),
         Flag("port", "<port>", "also serve at this port of loopback, such as 4646, if it is free", kind=int),
         switch("again", "the command may be run again: do so after a crash or an error"),
-        Flag("meanwhile", "<command>", "somebody else, who writes while the command works"),
+        Flag("meanwhile", "<command>", "somebody else, who writes while the command works", may_be_empty=True),
         switch("daemon", "the command never ends, and should follow what -meanwhile does"),
         Flag("faults", "<names>", "only these, such as 503,fail_read"),
         switch("strict", "every warning of a run with a fault is a finding"),

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.lookup import (
-    could_be_name,
     enter_job_namespace,
     enter_variable_namespace,
+    is_guess,
     nodes_called,
     nodes_with_prefix,
     searchable,
@@ -247,8 +247,6 @@ def _kinds(session: Session) -> list[str]:
 
 
 async def _show_record(session: Session, client: Client, kind: str, named: str) -> None:
-    if not named:
-        raise session.refuse(f"The {kind}'s id is empty")
     with error_prefix(_READING):
         id_ = await _find_id(client, kind, named)
     ask: Ask = partial(client.history.of, kind, id_)
@@ -325,7 +323,7 @@ async def _node_ids(client: Client, named: str) -> list[str]:
     """
     if stubs := await nodes_called(client, named):
         return [one.id for one in stubs]
-    is_ambiguous = typed_digits(named) and could_be_name(named)
+    is_ambiguous = typed_digits(named) and is_guess(named) and named[0].isalpha()
     if is_ambiguous and (gone := await _last_named(client, "node", named)):
         return gone
     return [one.id for one in await nodes_with_prefix(client, named)]

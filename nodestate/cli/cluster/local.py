@@ -222,7 +222,7 @@ def _set_silence(session: Session, node: str, *, is_silencing: bool) -> None:
     # Imported late: no other command here needs the simulated agents.
     from nodestate.local.simulated import set_silence  # noqa: PLC0415
 
-    expression = (session.args.filter or "").strip()
+    expression = session.args.filter or ""
     if not (node or expression):
         raise session.refuse("Give a node's name, or -filter")
     with _running(session) as cluster:

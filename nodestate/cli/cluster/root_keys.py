@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from nodestate.cli.flags import switch
+from nodestate.cli.lookup import guess_text, is_guess
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.cli.terminal import columns, point_in_time, short_id
 from nodestate.client import Client
@@ -65,8 +66,10 @@ async def _remove(session: Session, client: Client, key: str) -> None:
     """
     keys = await client.variables.root_keys(Query(consistent=True))
     found = [one.key_id for one in keys if one.key_id.startswith(key.lower())]
-    if len(found) > 1 or not key:
+    if len(found) > 1:
         raise CommandError(f'"{key}" does not identify one key: give more of the id')
+    if found and is_guess(key):
+        raise CommandError(guess_text("key", key, found[0]))
     removed = await client.variables.remove_root_key(found[0] if found else key)
     if not session.wrote_json(removed):
         session.console.output(f"Removed encryption key {removed.key_id}")

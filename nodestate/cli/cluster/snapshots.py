@@ -156,8 +156,6 @@ async def _save_sealed(
 
 
 def keyring_file(session: Session, snapshot: str) -> Path | None:
-    if session.args.keyring == "":
-        raise session.refuse("-keyring needs the name of a file")
     if session.args.keyring is None:
         return None
     if os.path.realpath(session.args.keyring) == os.path.realpath(snapshot):
@@ -187,8 +185,6 @@ KEYRING_FLAG: Final = Flag(
 
 
 def identity_file(session: Session) -> Path | None:
-    if session.args.identity == "":
-        raise session.refuse("-identity needs the name of a file")
     return None if session.args.identity is None else Path(session.args.identity)
 
 

@@ -82,6 +82,7 @@ The servers inherit the environment, and it overrides their settings files.
     "-node",
     does="write",
     asks="nobody",
+    program="last",
     flags=[
         Flag(
             "servers",
@@ -247,8 +248,6 @@ def _is_closed(session: Session, cluster: LocalCluster) -> bool:
 
 def _check_rehearsal(session: Session, directory: Path) -> None:
     args, snapshot = session.args, vars(session.args)["from"]
-    if snapshot == "":
-        raise session.refuse("-from needs the name of a snapshot file")
     if (snapshot or is_rehearsal(directory)) and (args.node or args.demo or args.nodes):
         raise session.refuse(
             "A rehearsal takes neither -node nor -demo nor -nodes: it has only the "

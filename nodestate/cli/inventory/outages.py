@@ -64,8 +64,6 @@ async def _outages(
     args, console = session.args, session.console
     if args.json and args.out:
         raise session.refuse("-json cannot be used with -out")
-    if not all(nodes):
-        raise session.refuse("A node's name is empty")
     now_ns = session.clock.now_ns()
     until_ns = min(time_flag(session, "until") or now_ns, now_ns)
     since = Timestamp(

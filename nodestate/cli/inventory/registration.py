@@ -6,7 +6,7 @@ They serve external nodes (machines without an agent), and let a user make an ag
 from collections.abc import Sequence
 from typing import Final
 
-from nodestate.cli.flags import Flag, duration, key_values, switch, under
+from nodestate.cli.flags import Flag, duration, free_text, key_values, switch, under
 from nodestate.cli.inventory.external_heartbeats import heartbeat_external
 from nodestate.cli.inventory.node_files import given_machines
 from nodestate.cli.inventory.pruning import NOT_PRUNED, find_unlisted, purge_unlisted
@@ -65,7 +65,12 @@ def _allow_for_rate_limits(session: Session) -> None:
             "machines without an agent; JSON replaces the node of that name, "
             "and flags or a list change only the fields that they give",
         ),
-        Flag("node-address", "<host>", "an external node's IP address or host name"),
+        Flag(
+            "node-address",
+            "<host>",
+            "an external node's IP address or host name",
+            may_be_empty=True,
+        ),
         duration("ttl", "an external node is down after so long without a heartbeat"),
         Flag(
             "cas",
@@ -76,10 +81,16 @@ def _allow_for_rate_limits(session: Session) -> None:
         Flag("id", "<uuid>", "the node's id; a new one if unset"),
         Flag("name", "<name>", "its name; this machine's if unset"),
         Flag("datacenter", "<name>", "its datacenter (default dc1)"),
-        Flag("class", "<name>", "its class", default=""),
+        Flag("class", "<name>", "its class", default="", may_be_empty=True),
         Flag("node-pool", "<name>", "its pool", default=""),
         Flag("status", "<initializing|ready|down>", "its status; ready if unset"),
-        Flag("http-addr", "<host:port>", "where its agent is reached", default=""),
+        Flag(
+            "http-addr",
+            "<host:port>",
+            "where its agent is reached",
+            default="",
+            may_be_empty=True,
+        ),
         key_values(
             "attribute", "its attributes; this machine's kernel and CPU if unset"
         ),
@@ -177,8 +188,8 @@ def _check_plan_flags(session: Session) -> None:
         raise session.refuse("-plan needs -external")
     if args.prune is not None and not (args.external and args.file):
         raise session.refuse("-prune needs -external and -file")
-    if args.prune is not None and args.prune.strip()[:1] in {"", "-"}:
-        # A script whose variable is unset must not purge every node.
+    if args.prune is not None and args.prune.strip().startswith("-"):
+        # With an unset variable and no quotes, the next flag has become the filter.
         raise session.refuse(
             "-prune takes a filter; 'External == true' matches every machine"
         )
@@ -231,9 +242,8 @@ def _given_secret_id(session: Session) -> str:
             "for external nodes, by name or id; - reads one from each line of standard input",
         ),
         switch("down", "with -external: report the nodes down"),
-        Flag(
+        free_text(
             "m",
-            "<text>",
             "with -external: why, for the history",
             stored_as="history_reason",
         ),

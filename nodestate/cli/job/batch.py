@@ -6,7 +6,6 @@ periodic or parameterized job, and about the child jobs that are launched from i
 
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Annotated, Final
 
 from msgspec.structs import replace
@@ -20,7 +19,12 @@ from nodestate.cli.job.work import (
     follow,
     newest_first,
 )
-from nodestate.cli.lookup import act_on_job, children_of, find_job_id, status_text
+from nodestate.cli.lookup import (
+    children_of,
+    enter_job_namespace,
+    find_job_id,
+    status_text,
+)
 from nodestate.cli.session import (
     EXIT_OK,
     CommandError,
@@ -66,7 +70,12 @@ It chooses the newest such jobs, and reads their allocations to find the cause.
         *MONITOR_FLAGS,
         key_values("meta", "metadata for the child; the job says which keys it takes"),
         Flag("idempotency-token", "<text>", "make no second child with this token"),
-        Flag("id-prefix-template", "<text>", "put this into the child's id"),
+        Flag(
+            "id-prefix-template",
+            "<text>",
+            "put this into the child's id",
+            may_be_empty=True,
+        ),
         Flag(
             "priority",
             "<n>",
@@ -91,15 +100,16 @@ async def _dispatch(
     if not 0 <= args.priority <= PRIORITY_MAX:
         raise session.refuse(f"-priority must be from 1 to {PRIORITY_MAX}")
     payload = b"" if path is None else _read_payload(session, path)
-    dispatch = partial(
-        client.jobs.dispatch,
+    # The job is not looked up, because a token for dispatching may not be allowed to list jobs.
+    await enter_job_namespace(client, job)
+    child = await client.jobs.dispatch(
+        job,
         payload=payload,
         meta=dict(args.meta),
         id_prefix=args.id_prefix_template,
         priority=args.priority,
         idempotency_token=args.idempotency_token,
     )
-    child = await act_on_job(client, job, dispatch, kind="parameterized job")
     if session.wrote_json(child):
         return EXIT_OK
     rows = [("Dispatched Job ID", child.dispatched_job_id)]
@@ -129,9 +139,8 @@ def _read_payload(session: Session, path: str) -> bytes:
 )
 async def _force(session: Session, client: Client, job: str) -> int:
     """Run an instance of a periodic job now."""
-    launched = await act_on_job(
-        client, job, client.jobs.force_launch, kind="periodic job"
-    )
+    await enter_job_namespace(client, job)
+    launched = await client.jobs.force_launch(job)
     if session.wrote_json(launched):
         return EXIT_OK
     if session.args.detach:
@@ -156,7 +165,7 @@ async def _force(session: Session, client: Client, job: str) -> int:
 )
 async def _allocs(session: Session, client: Client, job: str) -> None:
     """List the allocations of a job."""
-    job_id = await find_job_id(client, job)
+    job_id = await find_job_id(session, client, job)
     listed = await client.jobs.allocations(
         job_id, all_incarnations=session.args.all
     ).answer()
@@ -184,7 +193,7 @@ async def _inspect(session: Session, client: Client, job: str | None = None) -> 
             raise session.refuse("This command takes one argument: <job>")
         session.wrote_json(await client.jobs.list().answer())
         return
-    job_id = await find_job_id(client, job)
+    job_id = await find_job_id(session, client, job)
     versions = (await client.jobs.versions(job_id)).versions
     shown = next((one for one in versions if args.version in {None, one.version}), None)
     if shown is None:

@@ -9,7 +9,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from nodestate.cli.flags import Flag, boolean, repeated, switch
+from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.job.failures import TaskFailures
 from nodestate.cli.job.work import MONITOR_FLAGS, follow_evaluations
 from nodestate.cli.lookup import find_by_id, find_job_id
@@ -30,9 +30,7 @@ from nodestate.model.deployment import (
     DEPLOYMENT_SUCCESSFUL,
     ROLLING_BACK,
     Deployment,
-    has_any_own_update,
 )
-from nodestate.model.job import Job
 from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
 from nodestate.wire.work import JobWritten
 
@@ -144,9 +142,7 @@ def _group_table(deployment: Deployment) -> str:
 
 CHANGE_FLAGS: Final = [
     *MONITOR_FLAGS,
-    boolean(
-        "wait", "follow the deployment also without an update block, as on a terminal"
-    ),
+    switch("wait", "also say so if there is no deployment to follow"),
 ]
 """The flags of a command that changes a job. Such a command calls `check_wait` first."""
 
@@ -157,37 +153,24 @@ def check_wait(session: Session) -> None:
 
 
 async def follow_change(session: Session, client: Client, written: JobWritten) -> int:
-    """Follow the evaluation of a changed job, then the deployment of that version.
-
-    If the output is not a terminal and `-wait` is not given, a job without an update block is
-    followed only until it is placed. Scripts that run such a job do not expect to wait until it is
-    healthy, or to fail if it is not.
-    """
-    args = session.args
+    """Follow the evaluation of a changed job, then the deployment of that version."""
     code, evaluation = await follow_evaluations(session, client, written.eval_id)
     if code != EXIT_OK:
         return code
     with error_prefix(_READING):
         read = partial(_deployment_of, client, evaluation.deployment_id, written)
-        found = await patiently(session, read)
-    if found is None:
-        if args.wait:
+        deployment = await patiently(session, read)
+    if deployment is None:
+        if session.args.wait:
             session.console.output(NO_DEPLOYMENT)
-        return code
-    deployment, job = found
-    waits = session.console.is_terminal if args.wait is None else args.wait
-    if not (waits or has_any_own_update(job)):
-        session.console.output(
-            f"==> Follow the rollout with: nodestate deployment status -monitor {deployment.id}"
-        )
         return code
     return await _monitor(session, client, deployment.id)
 
 
 async def _deployment_of(
     client: Client, deployment_id: str, written: JobWritten
-) -> tuple[Deployment, Job] | None:
-    """Return the deployment and its job, if it belongs to the written or the current version.
+) -> Deployment | None:
+    """Return the deployment, if it belongs to the written or the current version.
 
     An evaluation names the job's latest deployment even if the written version created none. The
     indexes must match exactly, because an older deployment may have a higher index if it was
@@ -198,7 +181,7 @@ async def _deployment_of(
     deployment = await client.deployments.read(deployment_id)
     job = await client.jobs.read(deployment.job_id)
     indexes = written.job_modify_index, job.job_modify_index
-    return (deployment, job) if deployment.job_spec_modify_index in indexes else None
+    return deployment if deployment.job_spec_modify_index in indexes else None
 
 
 async def _monitor(session: Session, client: Client, deployment_id: str) -> int:
@@ -334,7 +317,7 @@ async def _list(session: Session, client: Client) -> None:
 async def _of_job(session: Session, client: Client, job: str) -> None:
     """List the deployments of a job, the newest first."""
     console = session.console
-    job_id = await find_job_id(client, job)
+    job_id = await find_job_id(session, client, job)
     if not session.args.latest:
         listed = await client.jobs.deployments(job_id).answer()
         if not session.wrote_json(listed, "newest first"):
@@ -371,6 +354,7 @@ def _changing(doing: str, deployment: Deployment) -> Iterator[None]:
 
 async def _find(session: Session, client: Client, named: str) -> Deployment:
     return await find_by_id(
+        session,
         client,
         named,
         lambda prefix: client.deployments.list(prefix=prefix),

@@ -57,8 +57,6 @@ async def _erase(
     (job_id,) = jobs
     namespace = session.setting("namespace", "NAMESPACE", DEFAULT_NAMESPACE)
     named = f'job "{job_id}" in namespace "{namespace}"'
-    if not job_id:
-        raise session.refuse("The job's id is empty")
     # Erasing a mistyped id would report success, and leave the intended job in the history.
     if not session.args.force and await _is_unknown(client, job_id):
         raise CommandError(

@@ -8,7 +8,7 @@ command does not fail.
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from functools import partial
+from http import HTTPStatus
 from typing import Final, NamedTuple
 
 from nodestate.cli.flags import duration
@@ -26,11 +26,11 @@ from nodestate.cli.job.wait_verdict import (
     needs_checks,
 )
 from nodestate.cli.job.work import CHECKS_S_MAX, cause_of, failure_report, newest_first
-from nodestate.cli.lookup import act_on_job
+from nodestate.cli.lookup import find_job_id
 from nodestate.cli.session import CommandError, Session, command, duration_flag
 from nodestate.cli.terminal import columns, short_id
 from nodestate.client import Client, Query
-from nodestate.errors import NodestateError, is_temporary
+from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
@@ -265,6 +265,26 @@ def _show_checks(
         session.console.output(columns(rows))
 
 
+async def _find_job(session: Session, client: Client, text: str) -> Job:
+    """Read the job with this id, and look for a prefix only if there is no such job.
+
+    A token may be allowed to read jobs, but not to list them.
+    """
+    missing = None
+    if client.namespace != "*":
+        try:
+            return await client.jobs.read(text, _LATEST)
+        except ResponseError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            missing = error
+    try:
+        job_id = await find_job_id(session, client, text)
+    except NodestateError as error:
+        raise missing or error from None
+    return await client.jobs.read(job_id, _LATEST)
+
+
 @command(
     "job wait",
     "-timeout 5m web",
@@ -276,8 +296,7 @@ async def _wait(session: Session, client: Client, job: str) -> None:
     """Wait until a job's current version is healthy or has completed."""
     clock = session.clock
     end_s = clock.monotonic_s() + duration_flag(session, "timeout") / NANOSECONDS
-    read = partial(client.jobs.read, query=_LATEST)
-    first = await act_on_job(client, job, read, kind="job")
+    first = await _find_job(session, client, job)
     if first.is_parent:
         raise CommandError(
             f'Job "{first.id}" runs only through child jobs: wait for one of those'

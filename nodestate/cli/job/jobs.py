@@ -11,7 +11,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Annotated, Any, Final
 
-from nodestate.cli.flags import Flag, boolean, key_values, repeated, switch
+from nodestate.cli.flags import Flag, boolean, free_text, key_values, repeated, switch
 from nodestate.cli.job.batch import (
     as_stored,
     launch_text,
@@ -40,7 +40,7 @@ from nodestate.cli.job.work import (
     newest_first,
 )
 from nodestate.cli.lookup import (
-    confirm_job,
+    WHOLE_ID_FLAG,
     enter_job_namespace,
     find_job_id,
     job_table,
@@ -332,7 +332,7 @@ async def _register(
 async def _eval(session: Session, client: Client, job: str) -> int:
     """Create a new evaluation for a job."""
     args, console = session.args, session.console
-    job_id = await find_job_id(client, job)
+    job_id = await find_job_id(session, client, job)
     written = await client.jobs.evaluate(job_id, force_reschedule=args.force_reschedule)
     if session.wrote_json(written):
         return 0
@@ -379,7 +379,7 @@ async def _status(session: Session, client: Client, job: str | None = None) -> i
         return 0
     waits = [next_index(client.jobs.list)]
     if job is not None:
-        job_id = await find_job_id(client, job)
+        job_id = await find_job_id(session, client, job)
         waits = [
             next_index(partial(client.jobs.read, job_id)),
             next_index(partial(client.jobs.summary, job_id)),
@@ -408,7 +408,7 @@ def _repeat_warnings(session: Session, read: Read[Any]) -> None:
 async def _show_job(session: Session, client: Client, named: str) -> None:
     args, console = session.args, session.console
     with error_prefix(_JOB):
-        job_id = await find_job_id(client, named)
+        job_id = await find_job_id(session, client, named)
         found = await client.jobs.read(job_id).answer()
     if session.wrote_json(found):
         return
@@ -575,7 +575,7 @@ async def _show_failure(
         *MONITOR_FLAGS,
         switch("purge", "also delete the job"),
         switch("no-shutdown-delay", "skip the shutdown_delay of groups and tasks"),
-        switch("yes", "do not ask for confirmation"),
+        WHOLE_ID_FLAG,
         switch("json", "write the server's answer, and do not wait"),
     ],
     error_prefix="Error deregistering job",
@@ -583,8 +583,7 @@ async def _show_failure(
 async def _stop(session: Session, client: Client, job: str) -> int:
     """Stop a job and its allocations."""
     args, console = session.args, session.console
-    job_id = await find_job_id(client, job)
-    confirm_job(session, job, job_id, doing="stop job")
+    job_id = await find_job_id(session, client, job, asks_to="stop")
     written = await client.jobs.stop(
         job_id, purge=args.purge, no_shutdown_delay=args.no_shutdown_delay
     )
@@ -837,7 +836,7 @@ def _validate(session: Session, path: _JobFile) -> int:
 async def _history(session: Session, client: Client, job: str) -> None:
     """List the versions of a job, and which of them are stable."""
     args = session.args
-    job_id = await find_job_id(client, job)
+    job_id = await find_job_id(session, client, job)
     kept = await client.jobs.versions(
         job_id, diffs=args.p, diff_version=args.diff_version
     )
@@ -882,7 +881,7 @@ async def _revert(session: Session, client: Client, job: str, version: str) -> i
     """
     check_wait(session)
     number = _whole_number(session, "version", version)
-    written = await client.jobs.revert(await find_job_id(client, job), number)
+    written = await client.jobs.revert(await find_job_id(session, client, job), number)
     return await _follow_unless_detached(session, client, written)
 
 
@@ -913,9 +912,8 @@ async def _follow_unless_detached(
     json=True,
     flags=[
         *CHANGE_FLAGS,
-        Flag(
+        free_text(
             "message",
-            "<text>",
             "for the scaling event",
             default="scaled by an operator",
         ),
@@ -936,8 +934,7 @@ async def _scale(
         )
     job_id, *groups, number = words
     count = _whole_number(session, "count", number)
-    # The id is not taken as a prefix: a script that scales a missing `web` to 0 must not stop
-    # `web-prod`.
+    # The job is not looked up, because a token for scaling may not be allowed to list jobs.
     await enter_job_namespace(client, job_id)
     groups = groups or sorted((await client.jobs.scale_status(job_id)).task_groups)
     if len(groups) != 1:
@@ -961,7 +958,7 @@ async def _promote(session: Session, client: Client, job: str) -> int:
 
     Follows the rest of the deployment.
     """
-    job_id = await find_job_id(client, job)
+    job_id = await find_job_id(session, client, job)
     deployment = await client.jobs.deployment(job_id)
     if deployment is None:
         raise CommandError(f'Job "{job_id}" has no deployment to promote')

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeVar
 
-from nodestate.cli.flags import Flag, duration, one_of, repeated, switch
+from nodestate.cli.flags import Flag, duration, free_text, one_of, repeated, switch
 from nodestate.cli.hints import advice
 from nodestate.cli.job.restart_health import (
     Starts,
@@ -17,7 +17,7 @@ from nodestate.cli.job.restart_health import (
     starts_of,
 )
 from nodestate.cli.job.work import failure_lines
-from nodestate.cli.lookup import confirm_job, find_job_id
+from nodestate.cli.lookup import find_job_id
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -80,9 +80,8 @@ _DOING: Final = "Error restarting job"
         ),
         switch("yes", "ask nothing; a batch that is not healthy ends the restart"),
         switch("verbose", "full ids"),
-        Flag(
+        free_text(
             "m",
-            "<text>",
             "with -reschedule: why, for the history",
             stored_as="history_reason",
         ),
@@ -107,8 +106,7 @@ async def _restart(session: Session, client: Client, job: str) -> int:
         raise session.refuse(f"The -{other} option cannot be used with -task")
     if args.no_shutdown_delay and not args.reschedule:
         session.console.error("Warning: -no-shutdown-delay needs -reschedule")
-    job_id = await find_job_id(client, job)
-    confirm_job(session, job, job_id, doing="restart job")
+    job_id = await find_job_id(session, client, job, asks_to="restart")
     listed = await client.jobs.allocations(job_id, _LATEST)
     versions = (await client.jobs.versions(job_id, _LATEST)).versions
     restart = _Restart(session, client, versions, pause_ns)
@@ -282,8 +280,8 @@ class _Restart:
             )
         if len(self._done) < len(chosen):
             console.output(f"Job restart canceled: {summary}")
-        else:
-            console.output(f"Job restarted successfully: {summary}")
+            return EXIT_FAILED
+        console.output(f"Job restarted successfully: {summary}")
         return EXIT_OK
 
     def _way_on(self, left: Sequence[Allocation]) -> str:

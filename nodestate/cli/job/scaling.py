@@ -21,7 +21,7 @@ from nodestate.wire.deployments import ScalingPolicyStub
 )
 async def _events(session: Session, client: Client, job: str) -> None:
     """List the changes to a job's counts, the newest first."""
-    job_id = await find_job_id(client, job)
+    job_id = await find_job_id(session, client, job)
     status = await client.jobs.scale_status(job_id).answer()
     if session.wrote_json(status):
         return
@@ -82,7 +82,7 @@ async def _list(session: Session, client: Client) -> None:
 async def _info(session: Session, client: Client, policy: str) -> None:
     """Show a scaling policy, by its id or an id prefix."""
     listed = await client.scaling_policies.list()
-    found = [one for one in listed if policy and one.id.startswith(policy.lower())]
+    found = [one for one in listed if one.id.startswith(policy.lower())]
     if not found:
         raise CommandError(
             f'No scaling policies with prefix or id "{policy}" found',

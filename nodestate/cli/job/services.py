@@ -57,7 +57,9 @@ async def _enter_namespace(client: Client, name: str) -> None:
         switch("healthy", "only the instances that get requests"),
         Flag("filter", "<expression>", "only instances that match"),
         Flag("per-page", "<n>", "list at most so many instances", kind=int),
-        Flag("page-token", "<token>", "continue after an earlier page"),
+        Flag(
+            "page-token", "<token>", "continue after an earlier page", may_be_empty=True
+        ),
     ],
     error_prefix="Error listing service registrations",
 )

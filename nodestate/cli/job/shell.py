@@ -103,7 +103,7 @@ async def _action(session: Session, client: Client, action: str) -> int:
     if not args.job:
         raise session.refuse("-job is required")
     _check_escape(session)
-    job_id = await find_job_id(client, args.job)
+    job_id = await find_job_id(session, client, args.job)
     if args.alloc:
         allocation = (await find_allocation(session, client, args.alloc)).value
         if args.group not in {None, allocation.task_group}:

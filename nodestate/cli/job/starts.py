@@ -4,10 +4,9 @@ from http import HTTPStatus
 
 import msgspec
 
-from nodestate.cli.flags import switch
 from nodestate.cli.job.batch import next_run_text
 from nodestate.cli.job.deployments import CHANGE_FLAGS, check_wait, follow_change
-from nodestate.cli.lookup import confirm_job, find_job_id
+from nodestate.cli.lookup import WHOLE_ID_FLAG, find_job_id
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.cli.terminal import shell_quoted
 from nodestate.client import Client, Query, Read
@@ -21,15 +20,14 @@ from nodestate.wire.work import JobWritten, SubmissionSent
     "web",
     does="write",
     json=True,
-    flags=[*CHANGE_FLAGS, switch("yes", "do not ask for confirmation")],
+    flags=[*CHANGE_FLAGS, WHOLE_ID_FLAG],
     error_prefix="Error starting job",
 )
 async def _start(session: Session, client: Client, job: str) -> int:
     """Run a stopped job again as it was, and follow its deployment."""
     check_wait(session)
     console = session.console
-    job_id = await find_job_id(client, job)
-    confirm_job(session, job, job_id, doing="start job")
+    job_id = await find_job_id(session, client, job, asks_to="start")
     found = await client.jobs.read(job_id, Query(consistent=True)).answer()
     stopped = found.value
     if not stopped.stop:

@@ -82,7 +82,7 @@ async def named_allocation(
 ) -> Allocation:
     if session.args.job:
         with error_prefix("Error querying job"):
-            job_id = await find_job_id(client, named)
+            job_id = await find_job_id(session, client, named)
         with error_prefix("Error querying job allocations"):
             listed = newest_first(await client.jobs.allocations(job_id))
             while not listed and (child := await _newest_child(client, job_id)):

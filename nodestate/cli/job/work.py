@@ -431,6 +431,7 @@ async def find_allocation(
     session: Session, client: Client, named: str
 ) -> Read[Allocation]:
     found = await find_by_id(
+        session,
         client,
         named,
         lambda prefix: client.allocations.list(prefix=prefix),
@@ -687,6 +688,8 @@ _IN_PROGRESS: Final = "N/A - In Progress"
 async def _eval_status(session: Session, client: Client, evaluation: str) -> int:
     """Show an evaluation, by its id or an id prefix."""
     args = session.args
+    if args.monitor and args.json:
+        raise session.refuse("The -monitor flag cannot be used with -json or -t")
     found = await _find_evaluation(session, client, evaluation)
     if session.wrote_json(found):
         return 0
@@ -715,6 +718,7 @@ async def _find_evaluation(
     session: Session, client: Client, named: str
 ) -> Read[Evaluation]:
     found = await find_by_id(
+        session,
         client,
         named,
         lambda prefix: client.evaluations.list(prefix=prefix),
@@ -770,7 +774,9 @@ def _failures_text(evaluation: Evaluation) -> str:
         Flag("status", "<status>", "only those with this status"),
         Flag("filter", "<expression>", "only those that match"),
         Flag("per-page", "<n>", "list at most so many", kind=int),
-        Flag("page-token", "<token>", "continue after an earlier page"),
+        Flag(
+            "page-token", "<token>", "continue after an earlier page", may_be_empty=True
+        ),
         switch("verbose", "full ids"),
     ],
     error_prefix=_LISTING_EVALUATIONS,

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Final
 
-from nodestate.cli.flags import Flag, duration, switch
+from nodestate.cli.flags import Flag, duration, free_text, switch
 from nodestate.cli.lookup import find_node
 from nodestate.cli.session import CommandError, Session, command, duration_flag
 from nodestate.cli.terminal import columns, point_in_time, short_id
@@ -50,8 +50,8 @@ def troubles_of(stub: NodeStub) -> str:
     flags=[
         switch("healthy", "the node is well in this respect"),
         switch("unhealthy", "it is not; a node rule may then close it"),
-        Flag("m", "<text>", "what was found", default=""),
-        Flag("source", "<name>", "who found it; else USER"),
+        free_text("m", "what was found", default=""),
+        Flag("source", "<name>", "who found it; else USER", may_be_empty=True),
         duration("ttl", "count it as unknown unless it is set again by then"),
     ],
     error_prefix="Error setting condition",

@@ -74,6 +74,7 @@ DOCKER_FLAGS: Final = [
         "<names>",
         "further capabilities that jobs may add, with commas, or all; with net_raw or all, every container has net_raw",
         default="",
+        may_be_empty=True,
     ),
     *(
         Flag(
@@ -81,6 +82,7 @@ DOCKER_FLAGS: Final = [
             f"<{noun.split()[-1]}>",
             f"{kind.replace('-', ' ')} that jobs may use, with commas",
             default="",
+            may_be_empty=True,
         )
         for kind, (_, noun, _) in _LISTS.items()
     ),

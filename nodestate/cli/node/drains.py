@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import UNSET, UnsetType
 
-from nodestate.cli.flags import Flag, boolean, duration, key_values, switch
+from nodestate.cli.flags import boolean, duration, free_text, key_values, switch
 from nodestate.cli.node.node_choice import (
     CHOICE_FLAGS,
     NodeChoice,
@@ -199,11 +199,28 @@ async def monitor_only(
         with error_prefix(_MONITORING):
             found = await client.nodes.read(node.id, Query(consistent=True)).answer()
         node, index = found.value, found.index
+    if node.drain_strategy is None or node.drain_strategy.ignore_system_jobs:
+        session = session.with_args(ignore_system=True)
     if node.drain_strategy is None:
-        session.console.error("No drain strategy set")
-        return
+        # A script may start a drain with -detach, and find it complete already.
+        if not await _is_drained(session, client, node):
+            raise CommandError(
+                f'No drain strategy set: node "{node.id}" is not drained'
+            )
+        index = 0  # so that no read waits for a change of the node
     say(session, f'Monitoring node "{node.id}": Ctrl-C to detach monitoring')
     await monitor(session, client, node.id, index)
+
+
+async def _is_drained(session: Session, client: Client, node: Node) -> bool:
+    """Say whether a node's last drain is complete, and the node has stayed closed since."""
+    is_complete = node.last_drain is not None and node.last_drain.status == "complete"
+    if not is_complete or node.scheduling_eligibility == ELIGIBLE:
+        return False
+    with error_prefix(_MONITORING):
+        allocations = await client.nodes.allocations(node.id, Query(consistent=True))
+    awaited = (one for one in allocations if _is_awaited(session, one))
+    return all(one.desired_status != "run" or _is_migrating(one) for one in awaited)
 
 
 async def monitor(session: Session, client: Client, node_id: str, index: int) -> None:
@@ -337,7 +354,8 @@ def _is_migrating(allocation: Allocation) -> bool:
 
 def _is_awaited(session: Session, allocation: Allocation) -> bool:
     job_type = allocation.job.type if allocation.job else ""
-    if not job_type or (session.args.ignore_system and job_type == _SYSTEM):
+    is_left_alone = job_type == _SYSTEM and allocation.desired_status == "run"
+    if not job_type or (session.args.ignore_system and is_left_alone):
         return False
     return allocation.client_status in _LIVE_STATUSES
 
@@ -385,7 +403,7 @@ FORCE_NS: Final = -1_000_000_000
         switch("detach", "do not wait for the end of the drain"),
         switch("yes", "do not ask whether the right nodes were found"),
         *SELF_FLAGS,
-        Flag("m", "<text>", "why, kept with the drain"),
+        free_text("m", "why, kept with the drain"),
         key_values("meta", "metadata, kept with the drain; may be repeated"),
         switch("json", "write the server's answer, and do not wait"),
     ],
@@ -405,7 +423,8 @@ async def _drain(session: Session, client: Client, *nodes: NodeName) -> int:
         doing = _MONITORING
     else:
         doing = "Error toggling drain mode"
-    choice = await choose_nodes(session, client, nodes, doing)
+    may_guess = args.plan or args.monitor or not args.yes
+    choice = await choose_nodes(session, client, nodes, doing, may_guess=may_guess)
     with error_prefix(doing):  # before any node is closed
         await require_order(client.nodes, choice.nodes[0].id, spec)
     if args.plan:

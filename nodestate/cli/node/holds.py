@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.flags import Flag, boolean, duration, switch
+from nodestate.cli.flags import Flag, boolean, duration, free_text, switch
 from nodestate.cli.node.drains import start_first_of
 from nodestate.cli.node.node_choice import (
     CHOICE_FLAGS,
@@ -85,7 +85,7 @@ def _owner(session: Session) -> str:
     json=True,
     flags=[
         *_OWNER_FLAGS,
-        Flag("m", "<text>", "why the node is held"),
+        free_text("m", "why the node is held"),
         duration("for", "end the hold after this long"),
         Flag("until", "<time>", "end it then: 18:00, 'tomorrow 9:00', RFC 3339"),
         switch("drain", "also move the node's work away"),
@@ -177,7 +177,7 @@ def _until(session: Session) -> Timestamp:
     "-owner oncall web1",
     does="write",
     json=True,
-    flags=[*_OWNER_FLAGS, Flag("m", "<text>", "why, kept in the node's events")],
+    flags=[*_OWNER_FLAGS, free_text("m", "why, kept in the node's events")],
 )
 async def _release(session: Session, client: Client, *nodes: NodeName) -> None:
     """Release a hold on nodes.

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Annotated, Final
 
-from nodestate.cli.flags import Flag, repeated
+from nodestate.cli.flags import Flag, free_text, repeated
 from nodestate.cli.lookup import find_node, own_node_ids
 from nodestate.cli.node.own_node import use_cards
 from nodestate.cli.session import CommandError, Session, command, error_prefix
@@ -34,9 +34,6 @@ async def _node_id(session: Session, client: Client) -> str:
     if named:
         with error_prefix("Error querying node"):
             return (await find_node(session, client, named)).value.id
-    if named is not None:
-        # A script whose variable is unset must not change this machine's node instead.
-        raise session.refuse("-node-id is empty: leave it out for this machine's node")
     try:
         ids = await own_node_ids(session, client)
     except CommandError as error:
@@ -94,9 +91,7 @@ def _rows(meta: Mapping[str, str | None] | None) -> str:
     flags=[
         _NODE_FLAG,
         repeated("unset", "keys to remove, with commas between"),
-        Flag(
-            "m", "<text>", "why, kept in the history; not for a node with a real agent"
-        ),
+        free_text("m", "why, kept in the history; not for a node with a real agent"),
         Flag(
             "cas",
             "<index>",

@@ -14,7 +14,13 @@ from nodestate.planning.ports import DYNAMIC_PORT_MAX, DYNAMIC_PORT_MIN
 
 NETWORK_FLAGS: Final = (
     key_values("host-network", "a network that ports may name: NAME=INTERFACE|CIDR"),
-    Flag("reserved-ports", "<ports>", "ports that no task gets, as 22,8000-8100", ""),
+    Flag(
+        "reserved-ports",
+        "<ports>",
+        "ports that no task gets, as 22,8000-8100",
+        "",
+        may_be_empty=True,
+    ),
     Flag("min-dynamic-port", "<port>", "the first dynamic port", DYNAMIC_PORT_MIN, int),
     Flag("max-dynamic-port", "<port>", "the last dynamic port", DYNAMIC_PORT_MAX, int),
 )

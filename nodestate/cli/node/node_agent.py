@@ -68,7 +68,7 @@ from nodestate.wire.join_tokens import JoinText
         switch("only-given-servers", "learn no servers besides those of -address"),
         Flag("name", "<name>", "the node's name; else the host name", default=""),
         Flag("datacenter", "<name>", "its datacenter", default="dc1"),
-        Flag("class", "<name>", "its class", default=""),
+        Flag("class", "<name>", "its class", default="", may_be_empty=True),
         Flag("node-pool", "<name>", "its pool", default=""),
         key_values("meta", "its metadata"),
         Flag(
@@ -78,9 +78,19 @@ from nodestate.wire.join_tokens import JoinText
             default="",
         ),
         *NETWORK_FLAGS,
-        Flag("dns", "<address>", "answer DNS for NAME.service.consul", default=""),
         Flag(
-            "consul-api", "<address>", "answer Consul's reads of services", default=""
+            "dns",
+            "<address>",
+            "answer DNS for NAME.service.consul",
+            default="",
+            may_be_empty=True,
+        ),
+        Flag(
+            "consul-api",
+            "<address>",
+            "answer Consul's reads of services",
+            default="",
+            may_be_empty=True,
         ),
         Flag(
             "service-namespace",

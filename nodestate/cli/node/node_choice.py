@@ -27,7 +27,7 @@ CHOICE_FLAGS: Final = [
 def check_choice(session: Session, names: Sequence[str], missing: str) -> None:
     """Refuse the command unless it chooses nodes in exactly one way: names, `-filter` or `-self`.
 
-    An empty filter counts as not given. `missing` is the error's text if no node is chosen.
+    `missing` is the error's text if no node is chosen.
     """
     args = session.args
     is_self = getattr(args, "self", False)
@@ -121,8 +121,12 @@ async def choose_nodes(
     doing: str,
     *,
     prefers_living: bool = True,
+    may_guess: bool = False,
 ) -> NodeChoice:
-    """Find all the nodes before any is changed, so that a wrong name changes nothing."""
+    """Find all the nodes before any is changed, so that a wrong name changes nothing.
+
+    `prefers_living` and `may_guess` are those of `find_node`.
+    """
     args = session.args
     with error_prefix(doing):
         if args.filter:
@@ -134,7 +138,13 @@ async def choose_nodes(
             reads = [await client.nodes.read(names[0]).answer()]
         else:
             reads = [
-                await find_node(session, client, name, prefers_living=prefers_living)
+                await find_node(
+                    session,
+                    client,
+                    name,
+                    prefers_living=prefers_living,
+                    may_guess=may_guess,
+                )
                 for name in names
             ]
     if not reads:

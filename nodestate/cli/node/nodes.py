@@ -2,9 +2,15 @@
 
 from functools import partial
 
-from nodestate.cli.flags import Flag, one_of, repeated, switch
+from nodestate.cli.flags import Flag, free_text, one_of, repeated, switch
 from nodestate.cli.job.work import allocation_table
-from nodestate.cli.lookup import find_node, newest_first, own_node_id
+from nodestate.cli.lookup import (
+    confirm,
+    find_node,
+    newest_first,
+    own_node_id,
+    stub_table,
+)
 from nodestate.cli.node.conditions import condition_table, troubles_of
 from nodestate.cli.node.devices import show_devices
 from nodestate.cli.node.holds import hold_table
@@ -19,6 +25,7 @@ from nodestate.cli.node.own_node import SELF_FLAGS, use_own_node
 from nodestate.cli.session import CommandError, Session, as_json, command, error_prefix
 from nodestate.cli.terminal import (
     columns,
+    counted,
     pairs,
     point_in_time,
     shell_quoted,
@@ -27,7 +34,7 @@ from nodestate.cli.terminal import (
     yes_no,
 )
 from nodestate.cli.watching import next_index, watch
-from nodestate.client import Client, Read
+from nodestate.client import Client, Query, Read
 from nodestate.model.allocation import CLIENT_TERMINAL
 from nodestate.model.avoidance import why_passed_over
 from nodestate.model.conditions import SUBSYSTEM
@@ -70,7 +77,9 @@ _MIB = 1 << 20
         switch("os", "list the operating system of each node"),
         Flag("filter", "<expression>", "list only nodes that match"),
         Flag("per-page", "<n>", "list at most so many nodes", kind=int),
-        Flag("page-token", "<token>", "continue after an earlier page"),
+        Flag(
+            "page-token", "<token>", "continue after an earlier page", may_be_empty=True
+        ),
         switch("watch", "update the output on every change"),
         Flag(
             "fields",
@@ -429,7 +438,7 @@ def _resource_table(node: Node, allocations: list[Allocation]) -> str:
     flags=[
         switch("enable", "let new allocations be placed on the node"),
         switch("disable", "let none be placed; those that run stay"),
-        Flag("m", "<text>", "why, kept in the node's events"),
+        free_text("m", "why, kept in the node's events"),
         *CHOICE_FLAGS,
         switch("yes", "with -filter: do not ask whether the right nodes were found"),
         *SELF_FLAGS,
@@ -479,22 +488,39 @@ async def _evaluate(session: Session, client: Client, node: str) -> None:
 
 
 @command(
-    "node give-up", "f7476465", does="destroy", error_prefix="Error giving up nodes"
+    "node give-up",
+    "f7476465",
+    does="destroy",
+    flags=[switch("yes", "without <node>: do not ask whether all are dead")],
+    error_prefix="Error giving up nodes",
 )
 async def _give_up(session: Session, client: Client, *nodes: NodeName) -> None:
     """Stop waiting for silent nodes, and reschedule their work.
 
-    Declares the named nodes dead, or without names all silent nodes that the
-    servers are waiting for.
+    Declares the named nodes dead. Without names, lists all silent nodes that the
+    servers are waiting for, and asks.
     """
     found = [
         await find_node(session, client, one, prefers_living=False) for one in nodes
     ]
-    named = [one.value.id for one in found]
-    given_up = (await client.nodes.give_up(named or None)).node_ids
+    chosen = [one.value.id for one in found]
+    if not nodes:
+        stubs = await client.nodes.list(Query(consistent=True))
+        doubted = [one for one in stubs if one.doubted_until]
+        if doubted and not session.args.yes:
+            session.console.output(f"{stub_table(doubted, verbose=False)}\n")
+            doing = f"give up {counted(len(doubted), 'node')}"
+            confirm(session, doing, "Canceling give-up")
+        chosen = [one.id for one in doubted]
+    given_up = (await client.nodes.give_up(chosen)).node_ids
     lines = [f'Node "{one}" given up' for one in given_up]
-    lines += [f'Node "{one}" is not in doubt' for one in named if one not in given_up]
+    others = [one for one in chosen if one not in given_up]
+    lines += [f'Node "{one}" is not in doubt' for one in others]
     session.console.output("\n".join(lines) or "No node is in doubt")
+    for node_id in others if nodes else ():
+        node = await client.nodes.read(node_id, Query(consistent=True))
+        if not node.is_silent:
+            raise CommandError(f'Node "{node_id}" is {node.status}, and keeps its work')
 
 
 @command(
@@ -502,7 +528,7 @@ async def _give_up(session: Session, client: Client, *nodes: NodeName) -> None:
     "-yes f7476465",
     does="destroy",
     flags=[
-        Flag("m", "<text>", "why, shown in the event stream"),
+        free_text("m", "why, shown in the event stream"),
         *CHOICE_FLAGS,
         switch("yes", "do not ask whether the right nodes were found"),
         switch("json", "write the server's answer"),
@@ -517,7 +543,14 @@ async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
     check_choice(session, nodes, NODES_OR_FILTER)
     reason = session.args.m or ""
     # Of two nodes with one name, a purge is hardly meant for the living node.
-    choice = await choose_nodes(session, client, nodes, doing, prefers_living=False)
+    choice = await choose_nodes(
+        session,
+        client,
+        nodes,
+        doing,
+        prefers_living=False,
+        may_guess=not session.args.yes,
+    )
     choice.confirm("purge", "Canceling purge")
     await choice.write(
         doing,

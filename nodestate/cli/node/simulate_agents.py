@@ -91,7 +91,13 @@ def _span_flag(name: str, span: Span, text: str) -> Flag:
     asks="server",
     flags=[
         Flag("nodes", "<count>", "how many nodes", default=10, kind=int),
-        Flag("seed", "<text>", "seed of ids and random choices", default="0"),
+        Flag(
+            "seed",
+            "<text>",
+            "seed of ids and random choices",
+            default="0",
+            may_be_empty=True,
+        ),
         Flag(
             "rpc",
             "<addresses>",
@@ -99,15 +105,25 @@ def _span_flag(name: str, span: Span, text: str) -> Flag:
         ),
         switch("rpc-tls", "use TLS, with -ca-cert, -client-cert and -client-key"),
         switch("show-life", "keep a socket for signs of life, as a real agent does"),
-        Flag("name-prefix", "<text>", "prefix of their names", default="simulated"),
+        Flag(
+            "name-prefix",
+            "<text>",
+            "prefix of their names",
+            default="simulated",
+            may_be_empty=True,
+        ),
         Flag("datacenter", "<names>", "datacenters, in turn: dc1,dc2", default="dc1"),
-        Flag("class", "<names>", "classes, in turn", default=""),
+        Flag("class", "<names>", "classes, in turn", default="", may_be_empty=True),
         Flag("node-pool", "<name>", "their pool", default=""),
         Flag("cpu", "<MHz>", "their CPU", default=4000, kind=int),
         Flag("memory", "<MiB>", "their memory", default=8192, kind=int),
         Flag("disk", "<MiB>", "their disk", default=102_400, kind=int),
         Flag(
-            "driver", "<names>", "drivers", default="docker,exec,raw_exec,mock_driver"
+            "driver",
+            "<names>",
+            "drivers",
+            default="docker,exec,raw_exec,mock_driver",
+            may_be_empty=True,
         ),
         key_values("attribute", "additional attributes"),
         key_values("meta", "their metadata"),

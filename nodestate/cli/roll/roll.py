@@ -18,7 +18,15 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.cli.flags import Flag, boolean, duration, repeated, switch, under
+from nodestate.cli.flags import (
+    Flag,
+    boolean,
+    duration,
+    free_text,
+    repeated,
+    switch,
+    under,
+)
 from nodestate.cli.lookup import NoNodeError, confirm, find_node
 from nodestate.cli.node.drains import start_first_of
 from nodestate.cli.node.node_choice import NODES_OR_FILTER, NodeName
@@ -90,7 +98,7 @@ _DOING: Final = "Error preparing the roll"
         Flag("parallel", "<n>", "so many nodes at a time", default=1, kind=int),
         switch("plan", "show how the roll would go, and change nothing"),
         switch("yes", "do not ask whether the right nodes were found"),
-        Flag("m", "<text>", "why, kept with the holds"),
+        free_text("m", "why, kept with the holds"),
         Flag("owner", "<name>", "whose holds; else made of the nodes and the command"),
         switch("take-over", "go on although another run may still be at work"),
         *under(
