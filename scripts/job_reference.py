@@ -57,7 +57,7 @@ empty, zero or not set. A duration is written as `"1h30m"`, and a map as a block
 | {WORKS} | It works with both agents, unless its meaning or [Compatibility](compatibility.md#what-a-job-may-contain) says otherwise. |
 | later | It works, but Nomad 1.6.3 lacks it. [Some of these](compatibility.md#later-and-ignored-fields) need nodestate's agent. |
 | ignored | It is accepted, and has no effect. |
-| missing | No agent has it, so the work [runs without it, or not at all](compatibility.md#what-a-job-may-contain). |
+| missing | No agent has it, so the group [is not placed](compatibility.md#what-a-job-may-contain). |
 """
 _VARIABLES: Final = f"""\
 ## Variables of a task
@@ -80,7 +80,6 @@ _OTHER_RECORDS: Final = {
     "DispatchPayload": msgspec.defstruct("DispatchPayload", []),
 }
 """The record types of the blocks whose enclosing record does not declare them as records."""
-_WITHOUT_EFFECT: Final = ("is_set", "is_not_set")
 _TYPES: Final = {
     file_blocks.TEXT.read: "string",
     file_blocks.TEXTS.read: "list of strings",
@@ -120,7 +119,7 @@ class Block(NamedTuple):
 
     def support(self, field: Field) -> str:
         kinds = KINDS.get(self.owner_of(field.key), Kinds(""))
-        if field.key in (*kinds.harmless.split(), *_WITHOUT_EFFECT):
+        if field.key in kinds.harmless.split():
             return "ignored"
         if field.key in kinds.needed.split():
             return "missing"

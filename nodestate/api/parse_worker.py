@@ -1,7 +1,7 @@
 """The process in which a server parses job files: `python -m nodestate.api.parse_worker`.
 
-It reads a `ParseSent` from each line of standard input, and answers with a line of JSON: the job
-and its warnings, or the text of an error. It ends when its input does. The HCL evaluator limits its
+It reads a `ParseSent` from each line of standard input, and answers with a line of JSON: the job,
+or the text of an error. It ends when its input does. The HCL evaluator limits its
 own work. The limits on time and memory here also cover work that the evaluator does not count.
 """
 
@@ -33,14 +33,12 @@ def parse(sent: ParseSent) -> object:
     inputs = Inputs(files=files, flags=sent.variable_flags or {})
     outside = {"uuidv4": Function(SystemIdSource().new_id)}
     try:
-        job, _, warnings = read_job_file(
-            Source("input.hcl", sent.job_hcl), inputs, outside
-        )
+        job, _ = read_job_file(Source("input.hcl", sent.job_hcl), inputs, outside)
     except HclError as error:
         return str(error)
     if sent.canonicalize:
         canonicalize(job)
-    return job, warnings
+    return job
 
 
 def main() -> None:

@@ -1,7 +1,9 @@
 """Reads a record, such as a node pool or a node rule, from a file in HCL or in the API's JSON."""
 
+import json
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -13,7 +15,7 @@ from nodestate.errors import RequestError, TextError
 from nodestate.hcl.tree import Array, Body, Item, Other
 from nodestate.model.decoding import Keys, keys_of, respelled
 from nodestate.model.fields import fields_of, types_in
-from nodestate.model.text import parse_duration_ns
+from nodestate.model.text import excerpt, parse_duration_ns
 from nodestate.texts import decode_json
 
 T = TypeVar("T")
@@ -40,29 +42,46 @@ def read_specification(
         text = session.read_text(path, bytes_max=TEXT_BYTES_MAX)
     try:
         if text.lstrip().startswith("{"):
-            return from_json(decode_json(text, path))
+            return from_json(read_json(text, path))
         return from_hcl(parse_rules_text(text))
     except (RequestError, TextError, msgspec.ValidationError) as error:
         raise CommandError(f"Failed to parse input content: {error}") from error
 
 
-def known_keys(
-    session: Session, sent: dict[str, Any], kind: type[msgspec.Struct]
-) -> dict[str, Any]:
-    """Return the keys of a JSON object that are fields of `kind`, and warn of the others.
+def read_json(text: str, path: str) -> Any:
+    """Parse a file's JSON; raise `TextError` if an object gives one key two values."""
 
-    As in the API, a key may be in any letter case, and `null` means "not set".
+    def check(pairs: list[tuple[str, Any]]) -> Sent:
+        found: Sent = {}
+        for key, value in pairs:
+            if found.setdefault(key, value) != value:
+                raise TextError(f"{path}: the key {excerpt(key)} is given twice")
+        return found
+
+    sent = decode_json(text, path)
+    # Only the standard library shows repeated keys. Numbers are compared as texts.
+    with suppress(RecursionError):  # no record is nested so deeply
+        json.loads(text, object_pairs_hook=check, parse_int=str, parse_float=str)
+    return sent
+
+
+def known_keys(sent: dict[str, Any], kind: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the fields of `kind` in a JSON object; raise `RequestError` if a value would be lost.
+
+    As in the API, a key may be in any letter case, `null` means "not set", and an unknown key
+    passes only if it is empty.
     """
 
-    def warn(_place: str, key: str, value: Any, known: Keys) -> None:
+    def refuse(_place: str, key: str, value: Any, known: Keys) -> None:
         if key.lower() in known:
-            session.console.error(
-                f"Warning: another spelling overrides the key {key!r}"
+            raise RequestError(f"the key {excerpt(key)} is given in two spellings")
+        if value and key != "Hash":  # a record read from the API has a Hash
+            names = ", ".join(one.name for one in known.values())
+            raise RequestError(
+                f"the key {excerpt(key)} is unknown; the keys are {names}"
             )
-        elif value and key != "Hash":  # a record read from the API has a Hash
-            session.console.error(f"Warning: unknown key {key!r} is ignored")
 
-    fields: dict[str, Any] = respelled(sent, keys_of(kind), on_unused=warn)
+    fields: dict[str, Any] = respelled(sent, keys_of(kind), on_unused=refuse)
     return fields
 
 
@@ -87,7 +106,7 @@ def read_block(
 
     The block's keys are the Python names of the record's fields. `form` describes the expected
     file, and is given only for files that Nomad reads too. With `form`, the error for an unknown
-    key quotes it, and a key may be repeated, as in Nomad.
+    key quotes it, and a key may be repeated, as in Nomad, unless the values differ.
     """
     fields = {
         one.name.removesuffix("_"): one
@@ -107,14 +126,21 @@ def read_block(
             raise RequestError(f"{where} is given twice")
         record = keys_of(kind)[key.lower()].record
         if not (record or item.key == "meta"):
-            sent[key] = _value(item, field.type, unsupported)
+            _set(sent, key, _value(item, field.type, unsupported), item)
         elif not isinstance(value, Body):
             raise RequestError(unsupported or f"{where} is not a block")
         elif record:
             sent[key] = read_block(value, record, sent.get(key, {}), form)
         else:
-            sent[key] = sent.get(key, {}) | {one.key: _text(one) for one in value.items}
+            meta = sent.setdefault(key, {})
+            for one in value.items:
+                _set(meta, one.key, _text(one), one)
     return sent
+
+
+def _set(sent: Sent, key: str, value: object, item: Item) -> None:
+    if sent.setdefault(key, value) != value:
+        raise RequestError(f"{item.key!r} at {item.place} is given twice")
 
 
 def _value(item: Item, kind: object, unsupported: str) -> object:

@@ -136,7 +136,7 @@ def decide_register_job(
     if known is not None and state.version >= KEPT_PARENTS_VERSION:
         sent = _with_parent_of(known, sent)
     if command.keeps_counts and known is not None:
-        sent = _with_counts_of(known, sent)
+        sent = with_counts_of(known, sent)
         total = sum(one.count for one in sent.task_groups)
         if total > JOB_COUNT_MAX:
             return Refused(RefusalCode.INVALID, _TOO_MANY.format(total))
@@ -309,7 +309,7 @@ def _with_parent_of(known: Job, sent: Job) -> Job:
     return replace(sent, parent_id=known.parent_id) if is_launched else sent
 
 
-def _with_counts_of(known: Job, sent: Job) -> Job:
+def with_counts_of(known: Job, sent: Job) -> Job:
     counts = {group.name: group.count for group in known.task_groups}
     groups = tuple(
         replace(group, count=counts.get(group.name, group.count))

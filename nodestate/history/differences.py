@@ -46,7 +46,7 @@ _STAMPS: Final = frozenset(
 _BOOKKEEPING: Final = frozenset(
     {"AccessorID", "Actor", "AllocStates", "ClassEligibility"}
     | {"ComputedClass", "ConfirmedRestore", "Events", "ExplicitUpdate", "Hash"}
-    | {"ExplicitPace", "HasReportedHealth", "KeyID", "Metrics", "WasHealthy"}
+    | {"ExplicitPace", "HasReportedHealth", "KeyID", "Metrics", "Strict", "WasHealthy"}
 )
 _OF_ONE_TYPE: Final = frozenset({(Condition, "Name"), (Condition, "Until")})
 """Fields that are hidden only in one type. A condition's name is in the field's path already, and

@@ -26,6 +26,7 @@ from nodestate.jobspec.blocks import (
 )
 from nodestate.jobspec.constraints import Matcher
 from nodestate.jobspec.drivers import traits_of
+from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.model.node import REVISION, Node
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
@@ -35,7 +36,6 @@ MAX_KILL_TIMEOUT: Final = "nodestate.max_kill_timeout"
 """This and `AGENT_USER` are node attributes that nodestate's agent sets."""
 TASK_USERS: Final = "nodestate.task_users"
 ROOT: Final = "root"
-DEFAULT_KILL_TIMEOUT_S_MAX: Final = 30
 REASON_LENGTH_MAX: Final = 256
 """Reasons are cut to this length: they quote the job, and are stored in evaluations."""
 CHECK_TIME_MIN_NS: Final = NANOSECONDS
@@ -150,7 +150,7 @@ def kill_timeout_ns_max(attributes: Mapping[str, str] | None) -> int:
     try:
         return parse_duration_ns((attributes or {})[MAX_KILL_TIMEOUT])
     except (KeyError, ValueError):
-        return DEFAULT_KILL_TIMEOUT_S_MAX * NANOSECONDS
+        return TIME_NS_MAX
 
 
 def own_agent_runs_check(service: JobService, check: ServiceCheck) -> bool:

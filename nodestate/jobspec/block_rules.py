@@ -1,7 +1,7 @@
-"""Warns of what Nomad refuses in services, checks, templates, artifacts and a few other blocks.
+"""Finds what Nomad refuses in services, checks, templates, artifacts and a few other blocks.
 
-Each fault is only a warning, in Nomad's words: it harms no agent, and a stored job that has it must
-be accepted when it is sent back. Faults that would harm an agent are in `agent_support`.
+The texts are Nomad's. What runs as written all the same, such as a service with an unusual name,
+gets only a warning. Faults that would harm an agent are in `agent_support`.
 """
 
 import posixpath
@@ -51,7 +51,57 @@ _OF_CONSUL_CHECKS: Final = (
 
 
 def block_warnings(job: Job) -> Iterator[str]:
-    """Yield a warning for each fault in a job's blocks, naming the group or task that has it."""
+    """Yield a warning for each part that Nomad refuses, but that does no harm here."""
+    view = blocks_of(job)
+    if view.are_too_many:
+        return
+    for group in job.task_groups:
+        for task in (None, *group.tasks):
+            owner = (
+                f'Task "{group.name}.{task.name}"' if task else f'Group "{group.name}"'
+            )
+            for service in view.of(group, task).services:
+                yield from (f"{owner}: {one}" for one in _service_warnings(service))
+            if task is not None:
+                yield from (f"{owner}: {x}" for x in _task_warnings(job, group, task))
+        if len({one.provider for one in view.services_in(group)}) > 1:
+            yield f'Group "{group.name}": {MIXED_PROVIDERS}'
+
+
+def _service_warnings(service: JobService) -> Iterator[str]:
+    if not _NAME.fullmatch(_VARIABLE.sub("ENV-VAR", service.name)):
+        yield f'{BAD_NAME}: "{service.name}"'
+    if service.provider != NOMAD:
+        return
+    for check in service.checks or ():
+        of_consul = [name for name in _OF_CONSUL_CHECKS if getattr(check, name)]
+        if check.address_mode == "driver":
+            of_consul.append("address_mode = driver")
+        if check.on_update == "ignore_warnings" or (
+            check.check_restart and check.check_restart.ignore_warnings
+        ):
+            of_consul.append("ignore_warnings")
+        for name in of_consul:
+            yield f"Check {check.name} invalid: {name} may only be set for Consul service checks"
+
+
+def _task_warnings(job: Job, group: TaskGroup, task: Task) -> Iterator[str]:
+    deadline_ns = group.update.progress_deadline if group.update else 0
+    if job.type is JobType.SERVICE and 0 < deadline_ns < task.kill_timeout:
+        # The misspelling is Nomad's, whose users search for it.
+        yield (
+            f"KillTimout ({format_duration(task.kill_timeout)}) longer than the group's "
+            f"ProgressDeadline ({format_duration(deadline_ns)})"
+        )
+    logs = task.log_config
+    if logs.max_files < 1:
+        yield f"minimum number of files is 1; got {logs.max_files}"
+    if logs.max_file_size_mb < 1:
+        yield f"minimum file size is 1MB; got {logs.max_file_size_mb}"
+
+
+def block_faults(job: Job) -> Iterator[str]:
+    """Yield each fault in a job's blocks, naming the group or task that has it."""
     view = blocks_of(job)
     if view.are_too_many:
         return
@@ -59,7 +109,7 @@ def block_warnings(job: Job) -> Iterator[str]:
         for fault in _group_faults(group, view):
             yield f'Group "{group.name}": {fault}'
         for task in group.tasks:
-            for fault in _task_faults(job, group, task, view.of(group, task)):
+            for fault in _task_faults(task, view.of(group, task)):
                 yield f'Task "{group.name}.{task.name}": {fault}'
 
 
@@ -97,13 +147,9 @@ def _group_faults(group: TaskGroup, view: JobBlocks) -> Iterator[str]:
     )
     if repeated := sorted(id_ for id_, count in ids.items() if count > 1):
         yield f"Services are not unique: [{' '.join(repeated)}]"
-    if len({one.provider for _, one in services}) > 1:
-        yield MIXED_PROVIDERS
 
 
 def _service_faults(service: JobService) -> Iterator[str]:
-    if not _NAME.fullmatch(_VARIABLE.sub("ENV-VAR", service.name)):
-        yield f'{BAD_NAME}: "{service.name}"'
     if service.address_mode not in ("auto", *_ADDRESS_MODES):
         yield (
             'Service address_mode must be "auto", "host", or "driver"; '
@@ -139,28 +185,13 @@ def _check_faults(service: JobService, check: ServiceCheck) -> Iterator[str]:
         yield f'on_update must be {_ON_UPDATE_TEXT}; got "{check.on_update}"'
     if check.check_restart and check.on_update == "ignore":
         yield 'on_update value "ignore" is not compatible with check_restart'
-    if service.provider != NOMAD:
-        return
-    of_consul = [name for name in _OF_CONSUL_CHECKS if getattr(check, name)]
-    if check.address_mode == "driver":
-        of_consul.append("address_mode = driver")
-    if check.on_update == "ignore_warnings" or (
-        check.check_restart and check.check_restart.ignore_warnings
-    ):
-        of_consul.append("ignore_warnings")
-    for name in of_consul:
-        yield f"{name} may only be set for Consul service checks"
 
 
-def _task_faults(
-    job: Job, group: TaskGroup, task: Task, blocks: Blocks
-) -> Iterator[str]:
-    yield from _time_faults(job, group, task)
-    logs = task.log_config
-    if logs.max_files < 1:
-        yield f"minimum number of files is 1; got {logs.max_files}"
-    if logs.max_file_size_mb < 1:
-        yield f"minimum file size is 1MB; got {logs.max_file_size_mb}"
+def _task_faults(task: Task, blocks: Blocks) -> Iterator[str]:
+    if task.kill_timeout < 0:
+        yield "KillTimeout must be a positive value"
+    if task.shutdown_delay < 0:
+        yield "ShutdownDelay must be a positive value"
     for service in blocks.services:
         yield from _service_faults(service)
         if service.task_name != task.name:
@@ -169,20 +200,6 @@ def _task_faults(
                 f'belongs to, got "{service.task_name}"'
             )
     yield from _file_faults(blocks)
-
-
-def _time_faults(job: Job, group: TaskGroup, task: Task) -> Iterator[str]:
-    if task.kill_timeout < 0:
-        yield "KillTimeout must be a positive value"
-    if task.shutdown_delay < 0:
-        yield "ShutdownDelay must be a positive value"
-    deadline_ns = group.update.progress_deadline if group.update else 0
-    if job.type is JobType.SERVICE and 0 < deadline_ns < task.kill_timeout:
-        # The misspelling is Nomad's, whose users search for it.
-        yield (
-            f"KillTimout ({format_duration(task.kill_timeout)}) longer than the group's "
-            f"ProgressDeadline ({format_duration(deadline_ns)})"
-        )
 
 
 def _file_faults(blocks: Blocks) -> Iterator[str]:
@@ -205,12 +222,16 @@ def _file_faults(blocks: Blocks) -> Iterator[str]:
                 f'"{mount.propagation_mode}"'
             )
         if mount.selinux_label not in ("", *SELINUX_LABELS):
-            yield f'Volume Mount ({number}): selinux_label is "z" or "Z", or is ignored'
+            yield f'Volume Mount ({number}): selinux_label is "z" or "Z"'
 
 
 def _template_faults(template: Template) -> Iterator[str]:
     if _escapes(template.dest_path):
         yield ESCAPES
+    if template.change_mode not in ("noop", "restart", "signal", "script"):
+        yield "Invalid change mode. Must be one of the following: noop, signal, script, restart"
+    if template.change_mode == "script" and template.change_script is None:
+        yield "must specify change script configuration value when change mode is script"
     if template.change_mode == "signal" and template.envvars:
         yield "cannot use signals with env var templates"
     if template.splay < 0:

@@ -81,6 +81,7 @@ _SERVER_FIELDS: Final = (
     "ModifyIndex",
     "JobModifyIndex",
     "ExplicitUpdate",
+    "Strict",
     "ParentID",
     "Dispatched",
     "DispatchIdempotencyToken",
@@ -91,7 +92,7 @@ _SERVER_FIELDS: Final = (
 
 def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
     """Read the keys of a job as it was sent, fill in its defaults, and return the `Job`."""
-    return complete_read(read_keys(sent)[0], namespace=namespace)
+    return complete_read(read_keys(sent).job, namespace=namespace)
 
 
 def complete_read(job: Sent, *, namespace: str = "default") -> Job:
@@ -262,6 +263,7 @@ def _fill_group(group: Sent, for_all: Mapping[str, Sent | None], kind: JobType) 
     migrate = MIGRATE if kind is JobType.SERVICE else None
     _fill_policy(group, "Migrate", for_all["Migrate"], migrate)
     _fill_update(group, for_all["Update"], kind)
+    _fill_disconnect(group)
     _fill_networks(group)
     for task in dicts_in(group.get("Tasks")):
         _fill_task(task, group["RestartPolicy"])
@@ -279,6 +281,18 @@ def _fill_count(group: Sent) -> None:
     scaling["Type"] = scaling.get("Type") or "horizontal"
     for name in SCALING_OF_SERVERS:
         scaling.pop(name, None)
+
+
+def _fill_disconnect(group: Sent) -> None:
+    """Turn `PreventRescheduleOnLost` into the `Disconnect` block that has replaced it in Nomad."""
+    if not group.pop("PreventRescheduleOnLost", False):
+        return
+    if "Disconnect" not in group:
+        group["Disconnect"] = {
+            "LostAfter": group.pop("MaxClientDisconnect", 0),
+            "StopOnClientAfter": group.pop("StopAfterClientDisconnect", None),
+        }
+    group["Disconnect"] = _merged({"Replace": False}, group["Disconnect"])
 
 
 def _fill_policy(
@@ -332,7 +346,10 @@ def _fill_task(task: Sent, group_restart: Any) -> None:
         # On a node whose cores cannot be counted, the task takes the default CPU.
         task["Resources"]["CPU"] = task["Resources"].get("CPU") or RESOURCES.cpu
     task["Resources"] = _filled(task.get("Resources"), RESOURCES)
-    task["LogConfig"] = _filled(task.get("LogConfig"), LOG_CONFIG)
+    logs = task["LogConfig"] = _filled(task.get("LogConfig"), LOG_CONFIG)
+    # `Disabled: false` beside it is no contradiction: Nomad's client fills that in.
+    if isinstance(logs, dict) and logs.pop("Enabled", True) is False:
+        logs["Disabled"] = True
     task.setdefault("KillTimeout", KILL_TIMEOUT_NS)
     if isinstance(task["Resources"], dict):
         _fill_networks(task["Resources"])

@@ -11,10 +11,12 @@ in `agents/host/facts.py`. A new Docker option or template function needs neithe
 
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
+from itertools import islice
 from typing import Final, NamedTuple
 
 from typing_extensions import override
 
+from nodestate.jobspec.agent_support import own_agent_runs_check
 from nodestate.jobspec.blocks import BLOCKS_MAX, NOMAD, blocks_of
 from nodestate.jobspec.docker_config import (
     DOCKER,
@@ -110,8 +112,8 @@ def why_task_lacks(
 class _GroupKey(NamedTuple):
     """A cache key that compares groups by identity.
 
-    The job is not compared: when only a job's status changes, the new `Job` has the same group
-    objects.
+    Of the job, only `strict` is compared: when only a job's status changes, the new `Job` has the
+    same group objects.
     """
 
     job: Job
@@ -123,7 +125,11 @@ class _GroupKey(NamedTuple):
 
     @override
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _GroupKey) and other.group is self.group
+        return (
+            isinstance(other, _GroupKey)
+            and other.group is self.group
+            and other.job.strict == self.job.strict
+        )
 
 
 @lru_cache(maxsize=GROUPS_KEPT_MAX)
@@ -134,6 +140,9 @@ def _demands_of(key: _GroupKey) -> Mapping[Demand, str]:
             found.setdefault(demand.feature, (demand, task.name))
             if len(found) > FEATURES_MAX:
                 return dict(found.values())
+    skipped = skipped_checks(key.job, key.group) if key.job.strict else ()
+    for demand, name in islice(skipped, FEATURES_MAX):
+        found.setdefault(demand.feature, (demand, name))
     return dict(found.values())
 
 
@@ -171,6 +180,26 @@ def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
     yield from _template_demands(job, group, task)
     if driver == DOCKER:
         yield from _docker_demands(job, group, task)
+
+
+def skipped_checks(job: Job, group: TaskGroup) -> Iterator[tuple[Demand, str]]:
+    """Yield a demand, and a task's name, for each check that nodestate's agent would not run.
+
+    Without the check, a deployment would succeed although nothing listens.
+    """
+    view = blocks_of(job)
+    if view.are_too_many or not group.tasks:
+        return
+    for task in (None, *group.tasks):
+        blocks, name = view.of(group, task), (task or group.tasks[0]).name
+        if "services" in blocks.faults:
+            yield Demand("blocks.malformed", "services that cannot be read"), name
+        for service in blocks.services:
+            for check in service.checks or ():
+                if not own_agent_runs_check(service, check):
+                    kind = check.type.lower()
+                    cause = f'a {kind} check of the provider "{service.provider}"'
+                    yield Demand(f"{CHECKS}.{kind}", cause), name
 
 
 def _artifact_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:

@@ -27,8 +27,7 @@ class Kinds(NamedTuple):
     harmless: str = ""
     """Keys that are ignored, with a warning."""
     needed: str = ""
-    """Keys that are stored, but that no agent supports. A warning says how the work runs without
-    the key."""
+    """Keys that are stored, but that no agent supports. Only simulated nodes get such a group."""
     of_servers: str = ""
     """Keys that servers set, and users do not. Clients send them back with a job they have read."""
 
@@ -41,11 +40,10 @@ KINDS: Final[Mapping[type[msgspec.Struct], Kinds]] = {
         "ID Name Namespace Region Type Priority Datacenters NodePool Stop AllAtOnce Meta "
         "Constraints Affinities Spreads TaskGroups Update Migrate Reschedule Periodic "
         "ParameterizedJob UI",
-        harmless="ConsulNamespace VaultNamespace ConsulToken VaultToken",
-        needed="Multiregion",
+        harmless="ConsulNamespace VaultNamespace ConsulToken VaultToken Multiregion",
         of_servers="Status StatusDescription Stable Version SubmitTime CreateIndex "
         "ModifyIndex JobModifyIndex ExplicitUpdate ParentID Dispatched Payload "
-        "DispatchIdempotencyToken NomadTokenID VersionTag",
+        "DispatchIdempotencyToken NomadTokenID VersionTag Strict",
     ),
     job.JobUi: Kinds("Description Links"),
     job.JobLink: Kinds("Label URL"),
@@ -59,8 +57,9 @@ KINDS: Final[Mapping[type[msgspec.Struct], Kinds]] = {
     job.TaskGroup: Kinds(
         "Name Count Tasks Meta Constraints Affinities Spreads Update Migrate Networks "
         "RestartPolicy ReschedulePolicy EphemeralDisk Services Volumes ShutdownDelay "
-        "Scaling MaxClientDisconnect StopAfterClientDisconnect Disconnect MaxRunDuration",
-        harmless="Consul PreventRescheduleOnLost",
+        "Scaling MaxClientDisconnect StopAfterClientDisconnect Disconnect MaxRunDuration "
+        "PreventRescheduleOnLost",
+        harmless="Consul",
     ),
     job.UpdateStrategy: Kinds(
         f"{_PACE} Stagger ProgressDeadline AutoRevert AutoPromote Canary",
@@ -92,15 +91,15 @@ KINDS: Final[Mapping[type[msgspec.Struct], Kinds]] = {
         "Name Driver User Config Env Meta Services Templates Artifacts VolumeMounts "
         "Constraints Affinities Resources DispatchPayload KillTimeout KillSignal LogConfig "
         "Leader ShutdownDelay RestartPolicy Lifecycle Identity Actions Secrets",
-        harmless="Kind CSIPluginConfig Consul ScalingPolicies",
-        needed="Vault Schedule Identities",
+        harmless="Kind Consul ScalingPolicies Identities",
+        needed="Vault Schedule CSIPluginConfig",
     ),
     job.Resources: Kinds(
         "CPU Cores MemoryMB MemoryMaxMB Networks Devices",
         harmless="IOPS DiskMB NUMA SecretsMB",
     ),
     job.DeviceRequest: Kinds("Name Count Constraints Affinities"),
-    job.LogConfig: Kinds("MaxFiles MaxFileSizeMB Disabled", harmless="Enabled"),
+    job.LogConfig: Kinds("MaxFiles MaxFileSizeMB Disabled Enabled"),
     job.Lifecycle: Kinds("Hook Sidecar"),
     job.Identity: Kinds(
         "Env File",
@@ -115,7 +114,7 @@ KINDS: Final[Mapping[type[msgspec.Struct], Kinds]] = {
         harmless="VaultGrace",
     ),
     blocks.ChangeScript: Kinds(
-        "Command Args Timeout FailOnError", harmless="RunOnFirstRender"
+        "Command Args Timeout FailOnError", needed="RunOnFirstRender"
     ),
     blocks.TemplateWait: Kinds("Min Max"),
     blocks.Artifact: Kinds(

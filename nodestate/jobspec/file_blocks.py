@@ -177,7 +177,7 @@ _RULE: Final = {
 CONSTRAINT: Final = _schema({
     **_RULE,
     "distinct_hosts": BOOL.named("distinct_hosts"),
-    **{name: TEXT.named(name) for name in ("distinct_property", "is_set", "is_not_set")},
+    "distinct_property": TEXT.named("distinct_property"),
 })  # fmt: skip
 AFFINITY: Final = _schema({**_RULE, "weight": WEIGHT})
 _RULES: Final = {
@@ -349,9 +349,6 @@ _ARTIFACT: Final = _schema_of(blocks.Artifact, {
     "getter_mode": "mode", "getter_insecure": "insecure", "relative_dest": "destination",
 }, filled="")
 VAULT: Final = _schema_of(blocks.Vault, filled="env disable_file change_mode")
-GROUP_VAULT: Final = VAULT._replace()
-"""The schema of a group's `vault` block: a copy of `VAULT`, which `job_file` recognizes by
-identity. Nomad 1.6.3 accepts the `later` arguments and then drops them, but only in a group."""
 _RESTART: Final = _schema({
     "interval": DURATION, "attempts": INT, "delay": DURATION, "mode": TEXT,
     "render_templates": BOOL,
@@ -423,7 +420,7 @@ _OF_JOB_AND_GROUP: Final = {
 }
 GROUP: Final = _schema({
     **_OF_JOB_AND_GROUP, "count": INT, "network": _many(NETWORK, "Networks"),
-    "service": _many(_SERVICE, "Services"), "vault": _one(GROUP_VAULT),
+    "service": _many(_SERVICE, "Services"), "vault": _one(VAULT),
     "volume": Field(Form.BLOCKS_BY_LABEL, key="Volumes", schema=_VOLUME),
     "restart": _one(_RESTART, "RestartPolicy"),
     "reschedule": _one(_RESCHEDULE, "ReschedulePolicy"),

@@ -1,6 +1,6 @@
 """Converts a job file in HCL to the JSON that Nomad's command line makes of it."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -19,26 +19,20 @@ from nodestate.hcl.values import Budget, Value, as_json, as_map, as_string
 from nodestate.hcl.variables import DECLARATIONS, Inputs, declare
 from nodestate.jobspec import file_blocks
 from nodestate.jobspec.file_blocks import Field, Form, Schema, read_pairs
-from nodestate.jobspec.keys import WARNINGS_MAX
 from nodestate.jobspec.later_fields import SECRETS_MAX
 from nodestate.model.text import excerpt
 
 Json = dict[str, Any]
-Dropped = dict[tuple[Span, str], None]
-"""The warnings about dropped parts of a file, as an ordered set of place and text. A `dynamic`
-block thus warns only once, however many blocks it generates."""
 
 
 class JobFile(NamedTuple):
     """The result of reading a job file: the job's JSON, and the names of the declared variables.
 
-    The JSON has every key of Nomad 1.6.3, also those that the file leaves out. `warnings` names the
-    first parts of the file that were dropped from the JSON; Nomad drops them too.
+    The JSON has every key of Nomad 1.6.3, also those that the file leaves out.
     """
 
     job: Json
     variables: frozenset[str]
-    warnings: tuple[str, ...]
 
 
 def read_job_file(
@@ -58,16 +52,12 @@ def read_job_file(
         raise HclError(start, "Missing job block", "A job block is required.")
     if len(jobs) > 1:
         raise _duplicate(jobs[1], jobs[0].span)
-    dropped: Dropped = {}
-    job = _read_block(evaluator, Expanded(jobs[0], {}), file_blocks.JOB, dropped)
+    job = _read_block(evaluator, Expanded(jobs[0], {}), file_blocks.JOB)
     evaluator.budget.weigh(job)  # one `vault` block may have been copied to many tasks
-    warnings = tuple(f"{span}: {text}" for span, text in list(dropped)[:WARNINGS_MAX])
-    return JobFile(job, frozenset(evaluator.variables or ()), warnings)
+    return JobFile(job, frozenset(evaluator.variables or ()))
 
 
-def _read_block(
-    evaluator: Evaluator, expanded: Expanded, schema: Schema, dropped: Dropped
-) -> Json:
+def _read_block(evaluator: Evaluator, expanded: Expanded, schema: Schema) -> Json:
     block, names = expanded
     check_labels(block, 1 if schema.label else 0)
     read = dict(schema.blank)
@@ -83,22 +73,19 @@ def _read_block(
         field, name = _field(schema, inner.block), inner.block.name
         if field.form is Form.BLOCKS:
             read[field.key] = read.get(field.key) or []
-            read[field.key].append(_read_block(evaluator, inner, field.schema, dropped))
+            read[field.key].append(_read_block(evaluator, inner, field.schema))
         elif field.form is Form.BLOCKS_BY_LABEL:
-            one = _read_block(evaluator, inner, field.schema, dropped)
+            one = _read_block(evaluator, inner, field.schema)
             read[field.key] = read[field.key] or {}
             if inner.block.labels[0] in read[field.key]:
-                text = f"this {name} block replaces an earlier one with the same label"
-                dropped[inner.block.span, text] = None
+                detail = f"An earlier {name} block has the same label."
+                raise HclError(inner.block.span, f"Duplicate {name} block", detail)
             read[field.key][inner.block.labels[0]] = one
         else:
             if name in seen:
                 raise _duplicate(inner.block, seen[name])
-            read[field.key] = _read_single(evaluator, inner, field, dropped)
+            read[field.key] = _read_single(evaluator, inner, field)
             seen[name] = inner.block.span
-    if find_dropped := _FIND_DROPPED.get(id(schema)):
-        for text in find_dropped(read):
-            dropped[block.span, text] = None
     if finish := _FINISH.get(id(schema)):
         finish(read, block)
     return read
@@ -132,15 +119,13 @@ def _duplicate(block: Block, first: Span) -> HclError:
     return HclError(block.span, f"Duplicate {block.name} block", detail)
 
 
-def _read_single(
-    evaluator: Evaluator, expanded: Expanded, field: Field, dropped: Dropped
-) -> Json:
+def _read_single(evaluator: Evaluator, expanded: Expanded, field: Field) -> Json:
     if field.form is Form.BLOCK:
-        return _read_block(evaluator, expanded, field.schema, dropped)
+        return _read_block(evaluator, expanded, field.schema)
     block, names = expanded
     check_labels(block, 0)
     if field.form is Form.FREE:
-        read = _read_free(evaluator, block.body, names, dropped)
+        read = _read_free(evaluator, block.body, names)
         return {key: value for key, value in read.items() if value is not None}
     for inner in block.body.blocks:
         detail = f'A {block.name} block holds only "name = value".'
@@ -152,9 +137,7 @@ def _read_single(
     }
 
 
-def _read_free(
-    evaluator: Evaluator, body: Body, names: Names, dropped: Dropped
-) -> Json:
+def _read_free(evaluator: Evaluator, body: Body, names: Names) -> Json:
     """Read a block that has no schema, into the form that HCL 1 gave and the drivers expect.
 
     Nested blocks become a list of objects, and so does an object literal.
@@ -167,53 +150,14 @@ def _read_free(
     blocks: dict[str, list[Json]] = {}
     for block, inner in evaluator.blocks(body, names):
         evaluator.budget.weigh([block.name, *block.labels])
-        one = _read_free(evaluator, block.body, inner, dropped)
+        one = _read_free(evaluator, block.body, inner)
         if read.get(block.name) is not None:
-            text = f"the argument {excerpt(block.name)} has no effect beside blocks of that name"
-            dropped[body.arguments[block.name].span, text] = None
+            detail = f"{excerpt(block.name)} is an argument too: write only blocks."
+            raise HclError(block.span, "Conflicting block", detail)
         for label in reversed(block.labels):
             one = {label: [one]}
         blocks.setdefault(block.name, []).append(one)
     return read | blocks
-
-
-# The functions below find what the `_finish_` functions drop. It gets only a warning, because Nomad
-# drops it too, and a file must give the same job in every release.
-
-
-def _dropped_from_rule(rule: Json) -> Iterator[str]:
-    for name in ("is_set", "is_not_set"):
-        if rule.get(name) is not None:
-            yield f'{name} has no effect: write operator = "{name}"'
-    short_forms = _short_forms(rule)
-    if not short_forms:
-        return
-    *overridden, (last, meant) = short_forms.items()
-    for name, _ in overridden:
-        yield f"{name} has no effect beside {last}: give each a block of its own"
-    arguments = {"LTarget": "attribute", "Operand": "operator", "RTarget": "value"}
-    for key, value in meant.items():
-        if rule[key] not in {"", value}:
-            yield f"{arguments[key]} has no effect beside {last}"
-
-
-def _dropped_from_network(network: Json) -> Iterator[str]:
-    if network["ReservedPorts"] and network["DynamicPorts"]:
-        yield "reserved_ports has no effect beside a port block: write a port with static"
-
-
-def _dropped_from_group_vault(vault: Json) -> Iterator[str]:
-    for name, field in file_blocks.VAULT.fields.items():
-        if field.key not in file_blocks.VAULT.blank and vault.get(field.key):
-            yield f"{name} has no effect in a group's vault block: write it in the task's"
-
-
-_FIND_DROPPED: Final[dict[int, Callable[[Json], Iterator[str]]]] = {
-    id(file_blocks.CONSTRAINT): _dropped_from_rule,
-    id(file_blocks.AFFINITY): _dropped_from_rule,
-    id(file_blocks.NETWORK): _dropped_from_network,
-    id(file_blocks.GROUP_VAULT): _dropped_from_group_vault,
-}
 
 
 # The functions below finish the blocks whose JSON is not simply their arguments.
@@ -222,8 +166,7 @@ _FIND_DROPPED: Final[dict[int, Callable[[Json], Iterator[str]]]] = {
 def _short_forms(rule: Json) -> dict[str, Json]:
     """Return the JSON keys that each short form in a constraint or affinity stands for.
 
-    A short form is an argument such as `version = "> 1"`. Later entries of the result override
-    earlier ones.
+    A short form is an argument such as `version = "> 1"`.
     """
     forms = {}
     for name in file_blocks.SHORT_OPERATORS:
@@ -237,20 +180,24 @@ def _short_forms(rule: Json) -> dict[str, Json]:
     return forms
 
 
-def _finish_rule(rule: Json, _: Block) -> None:
-    for meant in _short_forms(rule).values():
+def _finish_rule(rule: Json, block: Block) -> None:
+    """Expand a short form. Nomad would drop whatever conflicts with it, and so is not followed."""
+    for name, meant in _short_forms(rule).items():
+        if any(rule[key] not in {"", value} for key, value in meant.items()):
+            detail = f'"{name}" is a rule by itself: give each rule a block of its own.'
+            raise HclError(block.span, f"Conflicting arguments in {block.name}", detail)
         rule.update(meant)
     for name in (*file_blocks.SHORT_OPERATORS, "distinct_hosts", "distinct_property"):
         rule.pop(name, None)
-    for name in ("is_set", "is_not_set"):
-        rule.pop(name, None)  # Nomad accepts these two, and ignores them
     rule["Operand"] = rule["Operand"] or "="
 
 
 def _finish_network(network: Json, _: Block) -> None:
     if ports := network["DynamicPorts"]:
+        reserved = network["ReservedPorts"] or []
+        reserved += [one for one in ports if one["Value"] > 0]
         network["DynamicPorts"] = [one for one in ports if one["Value"] <= 0] or None
-        network["ReservedPorts"] = [one for one in ports if one["Value"] > 0] or None
+        network["ReservedPorts"] = reserved or None
 
 
 def _finish_group_scaling(scaling: Json, block: Block) -> None:
@@ -272,11 +219,6 @@ def _finish_task_scaling(scaling: Json, block: Block) -> None:
         detail = 'A task\'s scaling policy is named "cpu" or "mem", and needs no type.'
         raise HclError(block.span, "Invalid scaling policy", detail)
     scaling["Type"] = kind
-
-
-def _finish_group_vault(vault: Json, _: Block) -> None:
-    for key in vault.keys() - file_blocks.VAULT.blank.keys():
-        del vault[key]
 
 
 def _finish_task(task: Json, block: Block) -> None:
@@ -339,7 +281,6 @@ _FINISH: Final[dict[int, Callable[[Json, Block], None]]] = {
     id(file_blocks.NETWORK): _finish_network,
     id(file_blocks.GROUP_SCALING): _finish_group_scaling,
     id(file_blocks.TASK_SCALING): _finish_task_scaling,
-    id(file_blocks.GROUP_VAULT): _finish_group_vault,
     id(file_blocks.TASK): _finish_task,
     id(file_blocks.GROUP): _finish_group,
     id(file_blocks.PERIODIC): _finish_periodic,

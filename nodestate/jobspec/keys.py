@@ -1,13 +1,14 @@
-"""Reads the keys of a submitted job in any letter case, and warns of those without effect.
+"""Reads the keys of a submitted job in any letter case, and finds those without effect.
 
-Like Nomad, we accept unknown keys. We warn of them, since a job with `Cuont` for `Count` would
-otherwise run once without a hint why.
+Nomad drops an unknown key, so that a job with `Constraint` for `Constraints` runs anywhere. Here
+such a key is a fault, unless it is empty: clients write every field that their version knows.
 """
 
+import re
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -28,11 +29,12 @@ from nodestate.model.job import (
 from nodestate.model.node import NetworkResource, Port
 
 WARNINGS_MAX: Final = 10
-"""The maximum number of warnings about keys that are shown in full; further ones are only
-counted."""
+"""The maximum number of warnings, and of faults, about keys that are shown in full."""
 KEY_SHOWN_MAX: Final = 64
 LIKENESS_MIN: Final = 0.7
 """The minimum similarity between an unknown key and a known key for a "did you mean" hint."""
+SLIP_LIKENESS_MIN: Final = 0.8
+"""The similarity from which an unknown key is taken for a slip, even if its value is zero."""
 
 _Sent = dict[str, Any]
 
@@ -40,8 +42,8 @@ _EMPTY: Final[tuple[object, ...]] = (None, "", [], {})
 _DEFAULTS: Final[tuple[object, ...]] = (None, "", 0, "default", [])
 """The values that clients send for a field that their user has not set."""
 _STILL_STORED: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
-    Job: ("ConsulToken", "VaultToken"),
-    Task: ("Kind", "CSIPluginConfig"),
+    Job: ("ConsulToken", "VaultToken", "Multiregion"),
+    Task: ("Kind", "Identities"),
     Resources: ("IOPS",),
     NetworkResource: ("Device", "CIDR", "IP", "MBits"),
     Template: ("VaultGrace",),
@@ -52,9 +54,13 @@ _IF_MALFORMED: Final[Mapping[str, object]] = {
     "UI": None, "Actions": None, "Secrets": [{}], "MaxRunDuration": None, "PerAlloc": None,
     "Multiregion": None, "Sticky": None, "Schedule": None, "Identities": None,
 }  # fmt: skip
-"""Keys for which no value is refused; Nomad 1.6.3 does not know most of them, and drops those
-unread. Each maps to what replaces a value of the wrong type: `None` drops the key, and any other
-replacement keeps the group off real agents."""
+"""Keys that Nomad 1.6.3 mostly does not know. Each maps to what replaces a value of the wrong type:
+`None` drops the key, and any other replacement keeps the group off real agents."""
+_MAY_BE_DROPPED: Final = ("UI", "Actions", "Identities")
+"""The keys of `_IF_MALFORMED` without which the job still runs as written."""
+_IN_KEPT: Final = re.compile(rf"\.({'|'.join(RECORDS)})[.\[]")
+_PLAIN_ACCESS: Final = ("single-node-writer", "single-node-multi-writer")
+"""The access modes that say no more than a host volume does without one."""
 _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}
 """Job-level blocks that are defaults for its groups."""
 _PLAIN: Final = (Task, Constraint, Affinity, NetworkResource, Port, VolumeRequest)
@@ -63,6 +69,21 @@ _PLAIN: Final = (Task, Constraint, Affinity, NetworkResource, Port, VolumeReques
 _POINTERS: Final = ("KillTimeout", "Weight", "MBits")
 _BY_PRESENCE: Final = ("Periodic", "ParameterizedJob")
 """Blocks that mean something even when they are empty."""
+
+
+class ReadKeys(NamedTuple):
+    """A job with its keys as Nomad spells them, and a sentence for each key without effect."""
+
+    job: _Sent
+    warnings: list[str]
+    faults: list[str]
+
+
+class _Unused(NamedTuple):
+    """A key that asks for something, and has no effect. Without a `fault` it is harmless."""
+
+    path: str
+    fault: str = ""
 
 
 @cache
@@ -89,61 +110,88 @@ def _keys_of(kind: type[msgspec.Struct], *, is_kept: bool = False) -> Keys:
             keys.append(key._replace(inner=inner, unset=(None,)))
     kinds, known = KINDS.get(kind, Kinds("")), keys_of(kind)
     harmless = kinds.harmless.split()
-    for name in (*harmless, *kinds.of_servers.split()):
+    for name in " ".join(kinds).split():
         if name in harmless and name not in _STILL_STORED.get(kind, ()):
             keys.append(Key(name, is_ignored=True))
         elif name.lower() not in known:
-            keys.append(Key(name))
+            keys.append(Key(name, unset=(None,)))
     if kind is Job:
         keys += (Key(name, _keys_of(each)) for name, each in _FOR_ALL_GROUPS.items())
     return {key.name.lower(): key for key in keys}
 
 
-def read_keys(sent: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Return a job with its keys as Nomad spells them, and warnings of unknown ones.
+def read_keys(sent: Mapping[str, Any], *, is_strict: bool = True) -> ReadKeys:
+    """Read a job's keys. `null` is left out, and so are empty lists and maps that may be unset.
 
-    What is `null` is left out, and so are the empty lists and maps that may be unset.
+    Without `is_strict`, a key in a block that is stored as it was sent is no fault: an old version
+    of a job may have any keys there.
     """
     read, unused = _read(sent)
-    warnings = [_warning(*one) for one in unused[:WARNINGS_MAX]]
-    if more := unused[WARNINGS_MAX:]:
-        warnings.append(f"{len(more)} more keys have no effect")
-    return read, warnings
+    if not is_strict:
+        unused = [_Unused(x.path) if _IN_KEPT.search(x.path) else x for x in unused]
+    warnings = [f"{one.path} has no effect here" for one in unused if not one.fault]
+    if more := warnings[WARNINGS_MAX:]:
+        warnings[WARNINGS_MAX:] = [f"{len(more)} more keys have no effect"]
+    faults = [f"{one.path} {one.fault}" for one in unused if one.fault]
+    return ReadKeys(read, warnings, faults[:WARNINGS_MAX])
 
 
 def read_stored_keys(stored: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Read a job that Nomad stored as `read_keys` does, but return paths instead of warnings.
-
-    There is one path for each key without effect.
-    """
+    """Read a job that Nomad stored; return it, and the path of each key without effect."""
     read, unused = _read(stored)
-    return read, [f"{place}.{key[:KEY_SHOWN_MAX]}" for place, key, _ in unused]
+    return read, [one.path for one in unused]
 
 
-def _read(sent: Mapping[str, Any]) -> tuple[Any, list[tuple[str, str, Keys]]]:
-    """Return the job with its keys as Nomad spells them, and the keys that have no effect.
-
-    Only keys that ask for something are listed. Each comes as the path of its block, the key, and
-    the keys that are known in that block.
-    """
-    unused = []
+def _read(sent: Mapping[str, Any]) -> tuple[Any, list[_Unused]]:
+    """Return the job with its keys as Nomad spells them, and the keys that have no effect."""
+    unused: list[_Unused] = []
 
     def note(place: str, written: str, value: Any, known: Keys) -> None:
         key = known.get(written.lower())
-        if key and not key.is_ignored:  # another spelling of the key overrides this one
-            unused.append((place, written, known))
-            return
-        # An ignored key gets no warning if its value is a default such as `false`. The `Enabled` of
-        # logs is the exception: there `false` is what asks for something.
-        has_default = key and key.name != "Enabled"
-        if not (_is_default(value) if has_default else value in _EMPTY):
-            unused.append((place, key.name if key else written, known))
+        if key is None:
+            if value not in _EMPTY:
+                # Searching for the meant key is slow, and a job may have any number of keys.
+                names = known if len(unused) < WARNINGS_MAX else {}
+                unused.append(_unknown(place, written, value, names))
+        elif not key.is_ignored:
+            fault = "is given in two spellings, with different values"
+            unused.append(_Unused(f"{place}.{key.name}", fault))
+        elif not _is_default(value):
+            unused.append(_Unused(f"{place}.{key.name}", _why_needed(key.name, value)))
 
     read = respelled(sent, _keys_of(Job), "Job", note)
     for place, kind, block in _holders(read):
-        lost = [x for x in _IF_MALFORMED if x in block and not _settle(kind, block, x)]
-        unused += ((place, name, _keys_of(kind)) for name in lost)
+        for name in _IF_MALFORMED:
+            if name in block and not _settle(kind, block, name):
+                fault = (
+                    "" if name in _MAY_BE_DROPPED else "has a value of the wrong type"
+                )
+                unused.append(_Unused(f"{place}.{name}", fault))
     return read, unused
+
+
+def _unknown(place: str, written: str, value: Any, known: Keys) -> _Unused:
+    """Judge an unknown key that is not empty.
+
+    A newer client sends `false` or `0` for a field that its user has not set. But `"Replce": false`
+    asks for something, so such a value passes only under a key that is unlike all known ones.
+    """
+    typed = written[:KEY_SHOWN_MAX]
+    path = f"{place}.{typed}{'...' * (typed != written)}"
+    close = get_close_matches(typed.lower(), known, n=1, cutoff=LIKENESS_MIN)
+    if not _is_default(value):
+        hint = f": did you mean {known[close[0]].name}?" if close else ""
+        return _Unused(path, f"is unknown{hint}")
+    if get_close_matches(typed.lower(), close, n=1, cutoff=SLIP_LIKENESS_MIN):
+        return _Unused(path, f"is unknown: did you mean {known[close[0]].name}?")
+    return _Unused(path)
+
+
+def _why_needed(name: str, value: Any) -> str:
+    """Return the fault of an ignored key whose value restricts a volume; else `""`."""
+    if name == "MountOptions" or (name == "AccessMode" and value not in _PLAIN_ACCESS):
+        return "is not supported: a host volume can only be read_only"
+    return ""
 
 
 def _holders(job: _Sent) -> Iterator[tuple[str, type[msgspec.Struct], _Sent]]:
@@ -179,15 +227,6 @@ def _settle(kind: type[msgspec.Struct], block: _Sent, name: str) -> bool:
             return False
     block[name] = value
     return True
-
-
-def _warning(place: str, key: str, known: Keys) -> str:
-    if key.lower() in known:
-        return f"{place}.{key} has no effect here"
-    typed = key[:KEY_SHOWN_MAX]
-    close = get_close_matches(typed.lower(), known, n=1, cutoff=LIKENESS_MIN)
-    hint = f"did you mean {known[close[0]].name}?" if close else "it is ignored"
-    return f"{place}.{typed}{'...' * (typed != key)} is unknown: {hint}"
 
 
 def _is_default(value: Any) -> bool:

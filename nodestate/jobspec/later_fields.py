@@ -1,9 +1,8 @@
 """Finds a job's fields that Nomad's agent 1.6.3 lacks, and without which work runs differently.
 
 A group with such a field is placed only on simulated nodes and on agents that list the field's
-feature, unless the group runs already. A field that no agent supports is ignored with a warning,
-because earlier releases ran such jobs. But a secret block is never ignored: the task would start
-with the secret's name as its password.
+feature, unless the group runs already. No agent lists the features of `missing_demands`. A version
+of a job that is not `strict` runs without those parts, as it did when it was stored.
 """
 
 import re
@@ -14,10 +13,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.jobspec.blocks import NOMAD
-from nodestate.jobspec.features import TEXT_SHOWN_MAX, Demand
+from nodestate.jobspec.features import TEXT_SHOWN_MAX, VAULT, Demand
 from nodestate.model.decoding import dicts_in, value_at
 from nodestate.model.encoding import encode_json
-from nodestate.model.job import Job, Task, TaskGroup
+from nodestate.model.job import DEFAULT_NAMESPACE, Job, Task, TaskGroup
 
 MAX_RUN_DURATION: Final = "max_run_duration"
 ONCE: Final = "template_once"
@@ -74,6 +73,8 @@ def later_demands(job: Job, group: TaskGroup) -> dict[str, str]:
             is_possible = demand.feature in LATER_FEATURES
             cause = demand.text if is_possible else demand.cause[:TEXT_SHOWN_MAX]
             found.setdefault(demand.feature, f"{owner} has {cause}")
+    for demand in missing_demands(group) if job.strict else ():
+        found.setdefault(demand.feature, f"the group has {demand.cause}")
     return found
 
 
@@ -96,32 +97,43 @@ def _of_task(task: Task) -> Iterator[Demand]:
             yield Demand(SECRETS, "a secret")
 
 
+def missing_demands(group: TaskGroup) -> Iterator[Demand]:
+    """Yield a demand for each part of a group that no agent can honour; some may repeat."""
+    for volume in (group.volumes or {}).values():
+        if volume.sticky:
+            yield Demand("volumes.sticky", "a sticky volume")
+        if volume.per_alloc:
+            yield Demand("volumes.per_alloc", "a volume with per_alloc")
+    for services in (group.services, *(task.services for task in group.tasks)):
+        # Read as sent: `blocks_of` has no services at all if one of them is malformed.
+        if any(value_at(x, "Connect") is not None for x in dicts_in(services)):
+            yield Demand("connect", "a service with connect")
+    for task in group.tasks:
+        if task.schedule:
+            yield Demand("schedule", "a task with a schedule")
+        if task.csi_plugin_config:
+            yield Demand("csi_plugin", "a task with a csi_plugin")
+        if task.vault == {}:  # any other vault block is a demand of `features`
+            yield Demand(VAULT, "a task with a vault block")
+        scripts = [value_at(one, "ChangeScript") for one in dicts_in(task.templates)]
+        if any(value_at(one, "RunOnFirstRender") for one in dicts_in(scripts)):
+            yield Demand("run_on_first_render", "a template with run_on_first_render")
+
+
 def ignored_parts(job: Job, group: TaskGroup) -> Iterator[str]:
     """Yield a sentence for each part of a group that is ignored when it runs; some may repeat."""
     if job.multiregion:
         yield "multiregion is ignored: the job runs in this region alone"
-    if (group.max_run_duration or 0) < 0:
-        yield "a negative max_run_duration is ignored"
-    for volume in (group.volumes or {}).values():
-        if volume.sticky:
-            yield "a volume's sticky is ignored: a replacement may get another node"
-        if volume.per_alloc:
-            yield "per_alloc is ignored: all allocations on a node share the volume"
-    for services in (group.services, *(task.services for task in group.tasks)):
-        # Read as sent: `blocks_of` has no services at all if one of them is malformed.
-        if any(value_at(x, "Connect") is not None for x in dicts_in(services)):
-            yield "connect is ignored: no proxy runs, and no traffic is encrypted"
+    if any(task.identities for task in group.tasks):
+        yield "a named identity is ignored: the task gets no token for it"
+    if job.strict:
+        return
+    for demand in missing_demands(group):
+        yield f"this version still runs with {demand.cause}, which no agent honours"
     for task in group.tasks:
-        if task.schedule:
-            yield "schedule is ignored: the task runs at all times"
-        if task.identities:
-            yield "a named identity is ignored: the task gets no token for it"
-        if task.csi_plugin_config:
-            yield "CSI is not supported, so a CSI plugin provides no volumes"
-        if task.vault == {}:
-            yield "an empty vault block is ignored: the task gets no token of Vault"
-        declared = {one.name for one in task.secrets or ()}
-        named = secrets_named(task.env, task.meta, task.config, task.artifacts)
-        for name, key in named:
-            if name not in declared:
-                yield f'${{secret.{name}.{key}}} stays text: there is no secret block "{name}"'
+        for one in task.secrets or ():
+            if not one.named_namespace and job.namespace != DEFAULT_NAMESPACE:
+                yield (
+                    f'this version still reads the secret "{one.name[:TEXT_SHOWN_MAX]}" from the '
+                    'namespace "default": name the namespace in its config'
+                )

@@ -1,8 +1,9 @@
-"""Warns of parts of a job that are valid, but fail on the node or do not do what they seem to.
+"""Finds parts of a job that Nomad accepts, but that do not do what they seem to.
 
-It checks for port labels that no network has, wrong keys in a driver's config, durations without a
-unit, syntax errors in templates, and faulty actions. No warning may be a false alarm, so whatever
-could be right gets none.
+A mistake with which the work would run, but wrongly, is a fault: a duration without a unit, or a
+secret without its block. One that fails the task on its node, or that could be meant, gets a
+warning: a port label that no network has, a wrong key in a driver's config, or a syntax error in a
+template. No warning may be a false alarm.
 """
 
 import difflib
@@ -26,13 +27,14 @@ from nodestate.jobspec.later_fields import secrets_named
 from nodestate.jobspec.template_functions import syntax_fault
 from nodestate.model.decoding import dicts_in, list_at
 from nodestate.model.encoding import encode_json
-from nodestate.model.job import Job, JobType, Task, TaskGroup
+from nodestate.model.job import Job, JobAction, JobType, Task, TaskGroup, TaskSecret
 from nodestate.model.start_first import META_KEY, why_stateful, wish_of
 from nodestate.model.text import NANOSECONDS, parse_bool
 
 DURATION_NS_MIN: Final = 1_000_000
 """The shortest plausible duration; a shorter one is taken for a number that lacks its unit. Nobody
-means less than a millisecond, and the threshold catches numbers of seconds up to eleven days."""
+means less than a millisecond, and the threshold catches numbers of seconds up to eleven days.
+One nanosecond passes: people write it for "at once" where zero means the default."""
 ACTION_CHARACTERS_MAX: Final = 128
 SUGGESTED_MAX: Final = 64
 """Limits the work for a "did you mean" suggestion. With more candidate names than this, no
@@ -103,28 +105,55 @@ _DURATIONS: Final = {
 `agent_support` has a minimum for them."""
 
 
-def mistake_warnings(job: Job) -> Iterator[str]:
-    """Yield each likely mistake once, with the job, group or task that has it."""
+def mistake_faults(job: Job) -> Iterator[str]:
+    """Yield each mistake that gets a job refused, with the job, group or task that has it."""
     view = blocks_of(job)
     if view.are_too_many:
         return
-    of_job = dict.fromkeys(_duration_faults(_durations(job)))
+    of_job = list(_duration_faults(_durations(job)))
     yield from (f"Job: {fault}" for fault in of_job)
     for group in job.task_groups:
         ports = _Ports(group)
-        of_group = chain(
-            _faults(group, None, view.of(group), ports), _start_first_faults(job, group)
+        of_group = list(_faults(group, view.of(group), ports))
+        of_group += _undeclared_secrets(
+            group.tasks, job.meta, group.meta, group.services
         )
         # A group inherits the job's update block, and a task the group's restart block.
-        yield from (
-            f'Group "{group.name}": {one}' for one in of_group if one not in of_job
-        )
-        inherited = set(_duration_faults(_durations(group)))
+        for fault in dict.fromkeys(of_group):
+            if fault not in of_job:
+                yield f'Group "{group.name}": {fault}'
         for task in group.tasks:
-            for fault in _faults(group, task, view.of(group, task), ports):
-                if not (fault.startswith("restart.") and fault in inherited):
+            of_task = chain(
+                _faults(task, view.of(group, task), ports),
+                _secret_block_faults(task),
+                _repeated("action", task.actions or ()),
+            )
+            for fault in dict.fromkeys(of_task):
+                if not (fault.startswith("restart.") and fault in of_group):
                     yield f'Task "{group.name}.{task.name}": {fault}'
-            for fault in chain(_action_faults(task), _secret_block_faults(job, task)):
+
+
+def _faults(owner: TaskGroup | Task, blocks: Blocks, ports: "_Ports") -> Iterator[str]:
+    yield from _service_faults(blocks.services, ports)
+    yield from _secret_faults(blocks)
+    yield from _duration_faults(_durations(owner))
+    yield from _duration_faults(_template_durations(blocks.templates))
+
+
+def mistake_warnings(job: Job) -> Iterator[str]:
+    """Yield each likely mistake that is no fault once, with the group or task that has it."""
+    view = blocks_of(job)
+    if view.are_too_many:
+        return
+    for group in job.task_groups:
+        ports = _Ports(group)
+        of_group = chain(
+            _warnings(group, None, view.of(group), ports),
+            _start_first_faults(job, group),
+        )
+        yield from (f'Group "{group.name}": {one}' for one in of_group)
+        for task in group.tasks:
+            for fault in _warnings(group, task, view.of(group, task), ports):
                 yield f'Task "{group.name}.{task.name}": {fault}'
             for block in view.of(group, task).templates:
                 if fault := syntax_fault(view, block):
@@ -134,31 +163,41 @@ def mistake_warnings(job: Job) -> Iterator[str]:
                     )
 
 
-def _action_faults(task: Task) -> Iterator[str]:
-    actions = task.actions or ()
-    incomplete = {one.name for one in actions if not one.command}
-    for name, count in Counter(one.name for one in actions).items():
-        who = f'the action "{name[:ACTION_CHARACTERS_MAX]}"'
-        if name in incomplete:
+def _action_warnings(task: Task) -> Iterator[str]:
+    for action in task.actions or ():
+        who = f'the action "{action.name[:ACTION_CHARACTERS_MAX]}"'
+        if not action.command:
             yield f"{who} has no command"
-        if count > 1:
-            yield f"{who} is defined {count} times, and only the first can be run"
-        if len(name) > ACTION_CHARACTERS_MAX:
+        if len(action.name) > ACTION_CHARACTERS_MAX:
             yield f"{who} has a name of over {ACTION_CHARACTERS_MAX} characters"
 
 
-def _secret_block_faults(job: Job, task: Task) -> Iterator[str]:
-    secrets = task.secrets or ()
-    for name, count in Counter(one.name for one in secrets).items():
+def _repeated(kind: str, blocks: Iterable[JobAction | TaskSecret]) -> Iterator[str]:
+    for name, count in Counter(one.name for one in blocks).items():
         if count > 1:
-            yield f'the secret "{name}" is defined {count} times'
+            yield f'the {kind} "{name}" is defined {count} times'
+
+
+def _secret_block_faults(task: Task) -> Iterator[str]:
+    secrets = task.secrets or ()
+    yield from _repeated("secret", secrets)
     for one in secrets:
         keys = set(one.config) if isinstance(one.config, dict) else None
         if one.provider == NOMAD and one.config and keys != {"namespace"}:
             yield f'the config of the secret "{one.name}" takes only namespace'
-        if one.provider == NOMAD and not one.config and one.namespace != job.namespace:
-            config = f'config {{ namespace = "{job.namespace}" }}'
-            yield f'the secret "{one.name}" reads the namespace "default" without {config}'
+    parts = (task.env, task.meta, task.config, task.artifacts, task.volume_mounts)
+    yield from _undeclared_secrets([task], *parts, task.services)
+
+
+def _undeclared_secrets(tasks: Iterable[Task], *parts: object) -> Iterator[str]:
+    """Yield a fault for each secret that `parts` name, and for which none of `tasks` has a block.
+
+    The task would get the text `${secret.NAME.KEY}` as its password.
+    """
+    declared = {one.name for task in tasks for one in task.secrets or ()}
+    for name, key in secrets_named(*parts):
+        if name not in declared:
+            yield f'${{secret.{name}.{key}}} needs a secret block "{name}"'
 
 
 def _start_first_faults(job: Job, group: TaskGroup) -> Iterator[str]:
@@ -213,20 +252,18 @@ class _Ports:
         return text + self._suggest(label)
 
 
-def _faults(
+def _warnings(
     group: TaskGroup, task: Task | None, blocks: Blocks, ports: _Ports
 ) -> Iterator[str]:
-    """Yield each fault of `task` once, or of the group itself if `task` is `None`."""
-    if "services" in blocks.faults:
-        return  # a malformed block has its own warning
-    sources = [_service_faults(blocks.services, ports), _secret_faults(blocks)]
-    if "templates" not in blocks.faults:  # a malformed template may set any variable
-        sources.append(_variable_faults(group, task, blocks.templates, ports))
-        sources.append(_duration_faults(_durations(task or group)))
-        if task is not None:
-            sources.append(_config_faults(task, ports))
-            sources.append(_shell_faults(task, blocks.templates))
-            sources.append(_duration_faults(_template_durations(blocks.templates)))
+    """Yield each warning of `task` once, or of the group itself if `task` is `None`."""
+    # A malformed block has its own warning, and a malformed template may set any variable.
+    if "services" in blocks.faults or "templates" in blocks.faults:
+        return
+    sources = [_variable_faults(group, task, blocks.templates, ports)]
+    if task is not None:
+        sources.append(_action_warnings(task))
+        sources.append(_config_faults(task, ports))
+        sources.append(_shell_faults(task, blocks.templates))
     seen: set[str] = set()
     for fault in chain.from_iterable(sources):
         if fault not in seen:
@@ -358,7 +395,7 @@ def _template_durations(
 
 def _duration_faults(durations: Iterable[tuple[str, int | None]]) -> Iterator[str]:
     for name, ns in durations:
-        if ns is not None and 0 < ns < DURATION_NS_MIN:
+        if ns is not None and 1 < ns < DURATION_NS_MIN:
             yield (
                 f"{name} is {ns}ns; a number without a unit means "
                 f'nanoseconds, and {ns} seconds are "{ns}s", or {ns * NANOSECONDS} in JSON'

@@ -1,8 +1,8 @@
 """Derives the constraints that a job implies, and warns of placement rules that cannot work.
 
 A placement rule is a constraint, an affinity or a spread. Nomad refuses most of the rules that are
-warned of here. They get only a warning, in Nomad's words where Nomad has a message: a stored job that
-has such a rule must be accepted when it is sent back.
+warned of here. They get only a warning, in Nomad's words where Nomad has a message: with such a rule,
+work waits or is ranked differently, but runs on no node that the job rules out.
 """
 
 from collections.abc import Iterable, Iterator
@@ -17,7 +17,6 @@ from nodestate.jobspec.agent_support import (
     is_own_agent,
     kill_timeout_ns_max,
     needs_consul,
-    own_agent_runs_check,
     task_users,
     users_of,
 )
@@ -75,7 +74,7 @@ USUAL_KILL_TIMEOUT_NS: Final = 5 * NANOSECONDS
 """The default `kill_timeout`. The agents' limits are checked only if a task has a longer one, or
 names a user."""
 
-NO_DISTINCT_HOSTS: Final = "distinct_hosts has no effect in a system job"
+NO_DISTINCT_HOSTS: Final = "distinct_hosts cannot keep the groups of a system job apart"
 NO_CONSUL: Final = (
     "Some of the job's nodes have Nomad's agent and no Consul, so its Consul services are "
     'not registered there: set provider = "nomad"'
@@ -94,16 +93,15 @@ NO_CHECKS: Final = (
     "Some of the job's nodes have nodestate's agent, which runs no service checks: "
     "there an allocation is healthy once its tasks run"
 )
-SKIPPED_CHECKS: Final = (
-    "Some of the job's nodes have nodestate's agent, which runs only http and tcp checks "
-    "with a port, and Consul's script checks with a task: there health depends on no other"
-)
 NO_DISK_MIGRATION: Final = (
     "Some of the job's nodes have Nomad's agent: an ephemeral disk migrates from and to those "
     "only between two of them, and only without ACLs"
 )
 
 _NOT_IN_NOMAD: Final = LATER_FEATURES | {SELINUX_LABEL}
+
+_MET_IF_UNSET: Final = ("!=", "not", "is_not_set")
+"""The operators with which a misspelt attribute rules out no node."""
 
 _Rule = Constraint | Affinity | Spread
 
@@ -164,15 +162,36 @@ def placement_warnings(job: Job) -> Iterator[str]:
             if rule.operand != REGEXP or pattern_count <= PATTERNS_CHECKED_MAX:
                 faults += _syntax_faults(rule)
         yield from (f"{place}: {fault}" for fault in faults)
-    is_shared = job.type.runs_on_every_node and len(job.task_groups) > 1
-    if is_shared and asks_distinct_hosts(job.constraints):
-        yield NO_DISTINCT_HOSTS
     for group in job.task_groups:
         for fault in _network_faults(group):
             yield f"Group {_quoted(group.name)}: {fault}"
         for task in group.tasks:
             for fault in _device_faults(task.resources.devices or ()):
                 yield f"Task {_quoted(f'{group.name}.{task.name}')}: {fault}"
+
+
+def placement_faults(job: Job) -> Iterator[str]:
+    """Yield a fault for each rule without which the job would run where it says not to."""
+    for place, rule, is_of_device in islice(_rules(job), CONDITIONS_MAX):
+        if not isinstance(rule, Constraint) or is_of_device:
+            continue
+        # Nomad's command line makes this of `attribute` and `value` beside `distinct_hosts`.
+        if rule.operand == DISTINCT_HOSTS and rule.l_target:
+            yield f"{place}: distinct_hosts compares no attribute: give each its own block"
+        if rule.operand in _MET_IF_UNSET:
+            faults = _target_faults(rule.l_target, rule.r_target)
+            yield from (f"{place}: {fault}" for fault in faults)
+    is_shared = job.type.runs_on_every_node and len(job.task_groups) > 1
+    if is_shared and asks_distinct_hosts(job.constraints):
+        yield NO_DISTINCT_HOSTS
+    for group in job.task_groups:
+        owner = f"Group {_quoted(group.name)}"
+        of_tasks = [task.resources.networks or [] for task in group.tasks]
+        if any(len(networks) > 1 for networks in (group.networks or [], *of_tasks)):
+            yield f"{owner}: a group or task has only one network: merge the blocks"
+        ports = (port for each in of_tasks for one in each for port in one.ports)
+        if any(port.host_network != DEFAULT_NETWORK for port in ports):
+            yield f"{owner}: only the ports of the group's network can choose a host network"
 
 
 def _rules(job: Job) -> Iterator[tuple[str, _Rule, bool]]:
@@ -270,15 +289,6 @@ def _spread_faults(spread: Spread) -> Iterator[str]:
 def _network_faults(group: TaskGroup) -> Iterator[str]:
     of_tasks = [task.resources.networks or [] for task in group.tasks]
     of_group = group.networks or []
-    if any(len(networks) > 1 for networks in (of_group, *of_tasks)):
-        yield "only the first network of a group or task is used"
-    if any(
-        port.host_network != DEFAULT_NETWORK
-        for networks in of_tasks
-        for network in networks
-        for port in network.ports
-    ):
-        yield "only the ports of the group's network can choose a host network"
     if any(x.device or x.cidr or x.ip for each in (of_group, *of_tasks) for x in each):
         yield "a network's Device, CIDR and IP are ignored: choose with host_network"
     for network in of_group[:1]:
@@ -338,8 +348,6 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
     }
     if has_checks and any(CHECKS not in features for features, _ in kinds):
         yield NO_CHECKS
-    elif has_checks and kinds and _has_skipped_checks(job):
-        yield SKIPPED_CHECKS
     texts = dict.fromkeys(
         lack.text
         for lack in lacks
@@ -369,15 +377,6 @@ def _limits_passed(job: Job, agents: list[Node]) -> Iterator[str]:
         if any(name not in each for each in allowed):
             yield f"gets no task of the user {_quoted(name)} without -allow-user"
             return
-
-
-def _has_skipped_checks(job: Job) -> bool:
-    return not all(
-        own_agent_runs_check(service, check)
-        for group in job.task_groups
-        for service in blocks_of(job).services_in(group)
-        for check in service.checks or ()
-    )
 
 
 class _Lack(NamedTuple):

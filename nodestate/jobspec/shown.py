@@ -16,7 +16,7 @@ from nodestate.jobspec.defaults import KILL_TIMEOUT_NS, RESOURCES, Sent
 from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.decoding import value_at
 from nodestate.model.deployment import with_explicit_pace
-from nodestate.model.job import Job, Opaque, Task, TaskGroup
+from nodestate.model.job import DEFAULT_NAMESPACE, Job, Opaque, Task, TaskGroup
 
 B = TypeVar("B", Task, TaskGroup)
 
@@ -30,8 +30,27 @@ def shown_job(job: Job, *, is_for_agent: bool = False) -> Job:
         replace(group, tasks=tuple(_shown_task(group, task) for task in group.tasks))
         for group in groups
     )
-    job = replace(job, task_groups=groups)
+    if is_for_agent:
+        groups = tuple(_with_secret_namespaces(job, group) for group in groups)
+    job = replace(job, task_groups=groups, strict=msgspec.UNSET)
     return job if is_for_agent else with_explicit_pace(job)
+
+
+def _with_secret_namespaces(job: Job, group: TaskGroup) -> TaskGroup:
+    """Name the namespace of each secret that an agent would otherwise read from `default`.
+
+    It is not stored: a job that is read, and sent to another namespace, must not keep its secrets.
+    """
+    if not job.strict or job.namespace == DEFAULT_NAMESPACE:
+        return group
+    tasks = []
+    for task in group.tasks:
+        secrets = tuple(
+            replace(one, config={"namespace": job.namespace_of(one)})
+            for one in task.secrets or ()
+        )
+        tasks.append(replace(task, secrets=secrets or task.secrets))
+    return replace(group, tasks=tuple(tasks))
 
 
 def _shown_task(group: TaskGroup, task: Task) -> Task:

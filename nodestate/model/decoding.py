@@ -352,7 +352,8 @@ Keys = Mapping[str, Key]
 OnUnused = Callable[[str, str, Any, Keys], None]
 """A callback for a key without effect; gets the block's path, the key, its value and known keys.
 
-The key is unknown, ignored, or overridden by a later spelling of it.
+The key is unknown, ignored, or contradicted by a later spelling of it. Without a callback the last
+spelling counts, since a stored block may have both.
 """
 
 
@@ -420,12 +421,8 @@ def respelled(
             # if that key's value is `null`.
             if under not in key.unset or _has_used_key(value, key.inner or {}):
                 read[key.name] = under
-        elif value is not None:  # a later spelling of the key counts
-            if on_unused is not None and value != sent[last[key.name]]:
-                on_unused(place, written, value, keys)
-            if written > last[key.name]:
-                # Storing sorts the keys, which would make this spelling the last.
-                del kept[written]
+        elif on_unused and value is not None and value != sent[last[key.name]]:
+            on_unused(place, written, value, keys)
     if is_kept:
         return kept
     # In the struct's order, so that the same one of several wrong values is reported.

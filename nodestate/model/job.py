@@ -276,10 +276,10 @@ class TaskSecret(Record, frozen=True, kw_only=True):
     config: Opaque = None
 
     @property
-    def namespace(self) -> str:
-        """Return the variable's namespace; as in Nomad, the job's own is not the default."""
+    def named_namespace(self) -> str:
+        """Return the namespace in `config`, or `""`."""
         named = self.config.get("namespace") if isinstance(self.config, dict) else None
-        return str(named or DEFAULT_NAMESPACE)
+        return str(named or "")
 
 
 BEST_SCORE: Final = "best_score"
@@ -480,6 +480,20 @@ class Job(Record, frozen=True, kw_only=True):
     ui: Annotated[JobUi | msgspec.UnsetType, Since(7, is_optional=True)] = (
         msgspec.field(name="UI", default=msgspec.UNSET)
     )
+    strict: Annotated[bool | msgspec.UnsetType, Since(13, is_optional=True)] = (
+        msgspec.UNSET
+    )
+    """True if this version runs as written, or not at all. The API does not show the field.
+
+    It is unset in a version that was stored before state version 13 or imported from Nomad, and in
+    the copies that a scaling, a revert or a launch makes of that version. Such a version is placed
+    even where a part of it is ignored, and its secrets come from the namespace `default`.
+    """
+
+    def namespace_of(self, secret: TaskSecret) -> str:
+        """Return the namespace of the variable that a `secret` block of this job reads."""
+        usual = self.namespace if self.strict else DEFAULT_NAMESPACE
+        return secret.named_namespace or usual
 
     @property
     def key(self) -> JobKey:

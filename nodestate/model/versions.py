@@ -201,6 +201,8 @@ UNHEARD_ALERTS_VERSION: Final = 13
 """A condition says from when each of its alerts counts as no longer heard of."""
 SAFE_RESTORES_VERSION: Final = 13
 """A restore can require that the cluster has nothing to lose, and undoes no rotation of keys."""
+STRICT_JOBS_VERSION: Final = 13
+"""A job version says whether it must run as written (`Job.strict`)."""
 LATEST_VERSION: Final = 13
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 12

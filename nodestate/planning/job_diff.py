@@ -41,7 +41,7 @@ _NOT_COMPARED: Final = frozenset(
     {
         "ID", "Status", "StatusDescription", "Version", "Stable", "CreateIndex",
         "ModifyIndex", "JobModifyIndex", "Update", "SubmitTime", "TaskGroups",
-        "ExplicitUpdate", "DispatchIdempotencyToken",
+        "ExplicitUpdate", "DispatchIdempotencyToken", "Strict",
     }
 )  # fmt: skip
 """Job fields that the servers set, or that are compared per group."""

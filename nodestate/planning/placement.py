@@ -26,9 +26,15 @@ from nodestate.fsm.capacity import (
 )
 from nodestate.fsm.state import State
 from nodestate.fsm.withholding import JUST_RETURNED, IsWithheld
-from nodestate.jobspec.agent_support import is_nomad_agent, is_own_agent, needs_consul
+from nodestate.jobspec.agent_support import (
+    is_nomad_agent,
+    is_own_agent,
+    needs_consul,
+    runs_real_tasks,
+)
 from nodestate.jobspec.constraints import WEIGHT_PER_STEP
 from nodestate.jobspec.features import features_needed, features_of
+from nodestate.jobspec.later_fields import later_demands
 from nodestate.model.allocation import (
     AllocatedResources,
     Allocation,
@@ -685,11 +691,17 @@ class NodeSelector:
         return resources
 
     def _lacks_new_feature(self, node: Node, updated: Allocation) -> bool:
-        """Say whether the node runs our agent, and lacks a feature that the update newly needs."""
-        old, name = self._context.state.job_of(updated), updated.task_group
-        if old is None or not is_own_agent(node):
+        """Say whether the node's agent lacks a feature that the update newly needs."""
+        job, name = self._job, updated.task_group
+        old = self._context.state.job_of(updated)
+        if old is None or not runs_real_tasks(node):
             return False
-        added = features_needed(self._job, name) - features_needed(old, name)
+        added: set[str] = set()
+        if is_own_agent(node):
+            added |= features_needed(job, name) - features_needed(old, name)
+        group, old_group = job.group(name), old.group(name)
+        if job.strict and group and old_group:
+            added |= later_demands(job, group).keys() - later_demands(old, old_group)
         return not added <= features_of(node.attributes)
 
     def _has_room_for(self, updated: Allocation, claim: Claim) -> bool:

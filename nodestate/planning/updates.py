@@ -9,11 +9,13 @@ from collections.abc import Mapping, Sequence
 from itertools import chain, zip_longest
 from typing import Any, Final
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from nodestate.fsm.jobs import is_same_spec, with_released_pace
+from nodestate.fsm.jobs import is_same_spec, with_counts_of, with_released_pace
 from nodestate.fsm.state import State
 from nodestate.jobspec.blocks import blocks_of
+from nodestate.jobspec.rules import faults_of
 from nodestate.jobspec.shown import as_written
 from nodestate.model.deployment import with_explicit_pace
 from nodestate.model.encoding import MSGPACK
@@ -50,7 +52,8 @@ def is_destructive(old: Job, new: Job, group_name: str) -> bool:
         return True
     meta = _Meta((old.meta, old_group.meta), (new.meta, new_group.meta))
     return any(
-        _task_facts(old_group, task) != _task_facts(new_group, new_tasks[name])
+        _task_facts(old, old_group, task)
+        != _task_facts(new, new_group, new_tasks[name])
         or _blocks_differ((old, old_group, task), (new, new_group, new_tasks[name]))
         or not is_same(task.config or None, new_tasks[name].config or None)
         or meta.differs(task.meta, new_tasks[name].meta)
@@ -162,7 +165,7 @@ def _group_facts(group: TaskGroup) -> tuple[Any, ...]:
     )
 
 
-def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
+def _task_facts(job: Job, group: TaskGroup, task: Task) -> tuple[Any, ...]:
     restart = task.restart_policy or group.restart_policy
     resources = task.resources
     return (
@@ -172,7 +175,7 @@ def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
         task.lifecycle,
         task.identity or Identity(),
         {
-            one.name: (one.provider, one.path, one.namespace)
+            one.name: (one.provider, one.path, job.namespace_of(one))
             for one in task.secrets or ()
         },
         task.log_config.disabled,
@@ -223,6 +226,26 @@ def as_stored(state: State, sent: Job) -> Job:
         return sent
     kept = replace(sent, task_groups=groups)
     return kept if is_same_spec(known, kept) else sent
+
+
+def repeats_old_version(state: State, sent: Job) -> bool:
+    """Say whether a submitted job only repeats, starts or scales a version that is not `strict`.
+
+    That version must go on as before: a pipeline may send the same file every day, and `job start`
+    sends the stored job back.
+    """
+    known = state.job(sent.key)
+    if known is None or known.strict or faults_of(sent):
+        return False
+    same = replace(
+        with_counts_of(known, sent),
+        stop=known.stop,
+        parent_id=known.parent_id,
+        consul_token=known.consul_token,
+        vault_token=known.vault_token,
+        strict=UNSET,
+    )
+    return is_same_spec(known, as_stored(state, same))
 
 
 def with_known_pace(state: State, sent: Job) -> Job:

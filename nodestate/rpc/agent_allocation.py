@@ -87,6 +87,7 @@ def _job(view: JobBlocks, group_name: str) -> tuple[dict[str, Any], bool]:
         affinities=None,
         spreads=None,
         explicit_update=msgspec.UNSET,
+        strict=msgspec.UNSET,
     )
     sent: dict[str, Any] = _plain(without_later_fields(job))
     if job.dispatched:

@@ -182,19 +182,21 @@ async def test_options_headers_and_credentials_reach_the_server(alloc, web):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "login"), [("127.0.0.1", "s"), ("localhost", None)])
-async def test_a_redirect_keeps_the_login_only_on_the_same_host(alloc, name, login):
+async def test_a_redirect_keeps_the_headers_only_on_the_same_host(alloc, name, login):
     with serving() as other:
         other.pages["/g"] = b"hi"
         url = f"http://{name}:{other.server_port}/g?s=a%2Fb"
         files = await alloc.fetch(
             "f",
             lambda asked: asked.answer(302, Location=url),
-            GetterHeaders={"authorization": "s", "Cookie": "s"},
+            GetterHeaders={"authorization": "s", "Cookie": "s", "PRIVATE-TOKEN": "s"},
         )
 
     ((path, headers),) = other.requests
     assert (files, path) == ({"local/f": b"hi"}, "/g?s=a%2Fb")
-    assert (headers["Authorization"], headers["Cookie"]) == (login, login)
+    assert [headers[x] for x in ("Authorization", "Cookie", "PRIVATE-TOKEN")] == [
+        login
+    ] * 3
 
 
 @pytest.mark.slow

@@ -285,6 +285,28 @@ async def test_the_node_bounds_the_kill_timeout_and_the_event_says_so(
 
 
 @virtual
+async def test_a_task_gets_its_whole_kill_timeout_by_default(node):
+    node.add("service", task("stop_s=36", KillTimeout=300 * SECOND))
+    await node.at(5)
+    node.stop()
+    await node.at(45)
+
+    assert (node.times("kill"), node.status()) == ([], "complete")
+
+
+@virtual
+async def test_an_agent_that_ends_waits_only_30_s_for_a_task(node):
+    node.start(is_going_down=lambda: True)
+    node.add("service", task("stop_s=inf", KillTimeout=300 * SECOND))
+    await node.at(5)
+    node.told_to_stop.set()
+    await node.running
+
+    assert node.times("kill") == [35]
+    assert node.machine.runs[0].launch["kill_timeout_s"] == 30
+
+
+@virtual
 async def test_a_task_stopped_while_starting_ends_as_soon_as_it_has_started(node):
     node.add("service", task("start_s=5"))
     await node.at(2)

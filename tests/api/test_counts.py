@@ -98,9 +98,9 @@ async def test_a_job_at_every_limit_is_valid(api, monkeypatch):
     for name in ("GROUPS", "TASKS", "DATACENTERS", "CONDITIONS", "PORTS"):
         monkeypatch.setattr(rules, f"{name}_MAX", 2)
     group = {
-        "Tasks": [{"Name": "t" * 1024, "Driver": "exec", "Spreads": [{}]}],
+        "Tasks": [{"Name": "t" * 1024, "Driver": "exec"}],
         "Constraints": [{"Operand": "distinct_hosts"}],
-        "Networks": [{"DynamicPorts": [{"Label": label}]} for label in "ab"],
+        "Networks": [{"DynamicPorts": [{"Label": label} for label in "ab"]}],
     }
     groups = [{"Name": name * 1024, **group} for name in "ab"]
     job = job_body(TaskGroups=groups, Datacenters=["a", "b"])

@@ -131,7 +131,7 @@ async def test_a_client_with_many_job_files_to_parse_delays_no_other_client(api,
     assert not any(task.done() for task in many)
     stuck.resume()
     bodies = {answer.body for answer in await asyncio.gather(*many)}
-    assert bodies == {bytes(of_another.job)}
+    assert bodies == {of_another}
 
 
 @pytest.mark.slow
@@ -231,10 +231,9 @@ async def test_the_client_parses_job_files(api):
     assert task_of(filled)["Resources"]["CPU"] == 100
 
 
-async def test_a_part_that_the_parser_drops_is_warned_of(api):
+async def test_a_part_that_the_parser_would_drop_is_refused(api):
     text = task_with("config {\ngröße = 1\ngröße {}\n}")
 
     answer = await api.put(PATH, {"JobHCL": text})
 
-    assert task_of(answer.json)["Config"] == {"größe": [{}]}
-    assert answer.headers["x-nodestate-warning"].startswith("input.hcl:4,")
+    assert (answer.status, "input.hcl:5," in answer.text) == (400, True)

@@ -305,9 +305,3 @@ async def test_a_system_job_is_paced_by_its_stagger(site):
         "Replace 2 allocations, 1 at a time as new ones become healthy"
     ]
     assert (rollout["DurationMin"], rollout["Risks"]) == (2 * MIN_HEALTHY_NS, [])
-
-
-async def test_canaries_of_a_system_job_get_a_warning(api):
-    answer = await plan(api, group_body(Update={"Canary": 1}), Type="system")
-
-    assert "canary is ignored" in answer.json["Warnings"]

@@ -373,13 +373,13 @@ async def test_validating_an_invalid_job_is_200_with_its_errors(api):
     }
 
 
-async def test_validate_plan_and_register_all_warn_of_a_misspelt_key(api):
+async def test_validate_plan_and_register_all_refuse_a_misspelt_key(api):
     body = {"Job": job_body(TaskGroups=[group_body(Cuont=3)])}
-    expected = "1 warning:\n\n* Job.TaskGroups[0].Cuont is unknown: did you mean Count?"
 
-    for path in ("validate/job", "job/web/plan", "jobs"):
+    for path, status in (("validate/job", 200), ("job/web/plan", 400), ("jobs", 400)):
         answer = await api.put(f"/v1/{path}", body)
-        assert (answer.status, answer.json["Warnings"]) == (200, expected), path
+        assert answer.status == status, path
+        assert "Job.TaskGroups[0].Cuont is unknown: did you mean Count?" in answer.text
 
 
 async def test_validating_a_valid_job_reports_no_error_and_writes_nothing(api):

@@ -335,7 +335,7 @@ FULL = {
 
 
 def from_(sent):
-    return read_submission(sent, namespace="default", region="global")[0]
+    return read_submission(sent, is_strict=False).job
 
 
 def respelled(value, spell, *, opaque=False):

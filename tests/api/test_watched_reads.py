@@ -350,7 +350,7 @@ class DeployingWorld(World):
             Canary=number,
             AutoRevert=flag,
         )
-        job, _ = read_submission(sent, namespace=key[0], region="global")
+        job, _, _ = read_submission(sent, namespace=key[0], region="global")
         for _ in range(2):
             yield lambda: work.register_job(job)
         yield lambda: work.stop_job(key, is_purge=flag)

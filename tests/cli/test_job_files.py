@@ -158,15 +158,3 @@ def test_commands_and_servers_load_no_hcl_2_until_they_read_it():
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
 
     assert not {"hcl2", "yaml", "nodestate.hcl.grammar"} & set(loaded)
-
-
-async def test_an_hcl_block_without_effect_gets_a_warning(run):
-    network = 'network {\nreserved_ports "a" { static = 80 }\nport "b" {}\n}'
-
-    ran = await run(
-        "job run -output -", typed=task_with(f"resources {{\n{network}\n}}")
-    )
-
-    assert ran.code == 0
-    assert ran.err.startswith("Warning: stdin:4,")
-    assert "reserved_ports has no effect" in ran.err

@@ -286,9 +286,22 @@ async def test_a_misspelt_key_is_named_without_a_server(run):
     job = {**JOB, "Prioritty": 3}
     ran = await run("job validate -", typed=msgspec.json.encode(job).decode())
 
-    assert ran.code == 0
-    assert "Job.Prioritty is unknown: did you mean Priority?" in ran.out
-    assert ran.out.endswith("\n\nJob validation successful\n")
+    assert ran.code == 1
+    assert "Job.Prioritty is unknown: did you mean Priority?" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ('{"ID": "a", "id": "b"}', "Job.ID is given in two spellings"),
+        ('{"ID": "a", "Stop": true, "Stop": false}', '"Stop" is given twice'),
+        ('{"Job": {"ID": "a"}, "job": {"ID": "b"}}', "Job is given in two spellings"),
+    ],
+)
+async def test_a_json_job_file_with_two_values_for_a_key_is_refused(run, text, said):
+    ran = await run("job validate -", typed=text)
+
+    assert (ran.code, said in ran.err) == (1, True)
 
 
 @pytest.mark.parametrize(
@@ -392,7 +405,7 @@ def test_the_update_summary_is_empty_without_updates():
 
 @pytest.mark.parametrize(
     "text",
-    ['{"ID": "web"}', '{"Job": {"ID": "web"}}', '{"Job": null, "job": {"ID": "web"}}'],
+    ['{"ID": "web"}', '{"Job": {"ID": "web"}}', '{"job": {"ID": "web"}}'],
 )
 async def test_a_json_job_file_may_be_bare_or_wrapped_in_a_job_key(
     scripted, run, tmp_path, text

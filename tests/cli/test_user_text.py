@@ -63,16 +63,33 @@ async def test_a_job_goes_to_its_own_namespace_whatever_the_case_of_keys(
     assert scripted.queries("/v1/jobs") == [{"namespace": "test"}]
 
 
-async def test_a_pool_file_loses_no_key_silently(scripted, run):
+async def test_a_pool_file_may_have_keys_in_any_case_and_empty_unknown_ones(
+    scripted, run
+):
     scripted.on("/v1/node/pool/gpu", Answer({}))
-    text = json.dumps(
-        {"Name": "gpu", "meta": {"Env": "prod"}, "Description": None, "Owner": "ML"}
-    )
+    text = json.dumps({"Name": "gpu", "meta": {"Env": "prod"}, "Owner": None})
 
     ran = await run("node", "pool", "apply", "-", typed=text)
 
     assert scripted.bodies("/v1/node/pool/gpu")[0]["Meta"] == {"Env": "prod"}
-    assert ran.err == "Warning: unknown key 'Owner' is ignored\n"
+    assert ran.err == ""
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ('{"Name": "gpu", "Owner": "ML"}', '"Owner" is unknown'),
+        ('{"Name": "gpu", "name": "cpu"}', "in two spellings"),
+        ('{"Name": "gpu", "Name": "cpu"}', "given twice"),
+        ('node_pool "gpu" {\ndescription = "a"\ndescription = "b"\n}', "given twice"),
+    ],
+)
+async def test_a_pool_file_that_would_lose_a_value_is_refused(
+    scripted, run, text, said
+):
+    ran = await run("node", "pool", "apply", "-", typed=text)
+
+    assert (ran.code, said in ran.err, scripted.asked) == (1, True, [])
 
 
 @pytest.mark.parametrize("flag", ["-name=a\n", "-region=eu\n", "-log-level=info\n"])

@@ -322,6 +322,7 @@ JOB_EXCEPTIONS = {
     "vault_namespace": UNSUPPORTED,
     "nomad_token_id": UNSUPPORTED,
     "stable": OF_ONE_VERSION,
+    "strict": OF_ONE_VERSION,
     "status_description": OF_ONE_VERSION,
     "version": (OTHER, "it counts the versions"),
     "status": DERIVED,

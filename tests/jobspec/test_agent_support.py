@@ -56,7 +56,7 @@ def test_an_agent_gets_the_group_that_a_nomad_server_would_send():
     # Agents do not read the constraints that Nomad adds.
     expected["Constraints"] = None
 
-    job, warnings = read_submission(recorded["sent"])
+    job, warnings, _ = read_submission(recorded["sent"])
 
     assert (warnings, faults_of(job)) == ("", [])
     assert without_zeros(groups_sent(job)) == [without_zeros(expected)]

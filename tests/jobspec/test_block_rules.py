@@ -1,6 +1,4 @@
-"""Tests that a job which Nomad refuses, but our releases accepted, gets a warning
-in Nomad's words.
-"""
+"""Tests that a block which Nomad refuses is refused in Nomad's words, unless it does no harm."""
 
 import json
 from pathlib import Path
@@ -40,15 +38,12 @@ def template(**fields):
 @pytest.mark.parametrize(
     ("sent", "text"),
     [
-        (service(Name="a_b"), "must be valid per RFC 1123"),
         (service(AddressMode="far"), 'or "driver"; not "far"'),
         (service(AddressMode="host", Address="a"), "if address is set"),
         (service(AddressMode="driver"), 'cannot use address_mode="driver"'),
         (service(OnUpdate="never"), "Service on_update must be"),
         (service(PortLabel="", Checks=[CHECK]), "check requires a port"),
-        (service(Weights={"Passing": 2}), "Weights has no effect"),
         (job(Services=[SERVICE, SERVICE]), "not unique: [group->web:http]"),
-        (job({"Services": [{"Provider": "nomad"}]}, Services=[{}]), MIXED_PROVIDERS),
         (job({"Services": [{"TaskName": "u"}]}), "may only specify task the service"),
         (check(Type="http"), "must have http path"),
         (check(Type="http", Path="http://a/"), "must have relative http path"),
@@ -59,16 +54,11 @@ def template(**fields):
         (check(AddressMode="auto"), 'invalid address_mode "auto"'),
         (check(OnUpdate="never"), "on_update must be"),
         (check(OnUpdate="ignore", CheckRestart={"Limit": 1}), "not compatible"),
-        (check("nomad", TLSSkipVerify=True), "tls_skip_verify may only be set"),
-        (check("nomad", AddressMode="driver"), "driver may only be set"),
-        (check("nomad", OnUpdate="ignore_warnings"), "ignore_warnings may only"),
         (template(DestPath="../../x"), ESCAPES),
         (template(ChangeMode="signal", Envvars=True), "cannot use signals"),
         (template(Splay=-1), "positive splay"),
         (template(Perms="rw"), '"rw" as octal'),
         (template(Wait={"Min": 2, "Max": 1}), "min is greater than max"),
-        (template(VaultGrace=1), "VaultGrace has been deprecated"),
-        (template(vaultgrace=1), "VaultGrace has been deprecated"),
         (job({"Templates": [TEMPLATE] * 2}), "Template 2 has same destination as 1"),
         (job({"Artifacts": [{"GetterSource": "s", "GetterMode": "zip"}]}), 'mode "zip"'),
         (job({"Artifacts": [{"GetterSource": "s", "RelativeDest": "../.."}]}), ESCAPES),
@@ -76,15 +66,34 @@ def template(**fields):
         (job(Networks=[{"DynamicPorts": [{"To": 70_000}]}]), "a port (70000)"),
         (job({"KillTimeout": -1}), "KillTimeout must be"),
         (job({"ShutdownDelay": -1}), "ShutdownDelay must be"),
-        (job({"LogConfig": {"MaxFiles": 0}}), "minimum number of files"),
         (job({"Resources": {"CPU": 100, "Cores": 1}}), CPU_AND_CORES),
+        (template(ChangeMode="restat"), "Invalid change mode"),
+        (template(ChangeMode="script"), "must specify change script"),
+    ],
+)  # fmt: skip
+def test_an_invalid_block_is_refused(sent, text):
+    assert text in read_submission(sent).faults().text
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        (service(Name="a_b"), "must be valid per RFC 1123"),
+        (service(Weights={"Passing": 2}), "Weights has no effect"),
+        (job({"Services": [{"Provider": "nomad"}]}, Services=[{}]), MIXED_PROVIDERS),
+        (check("nomad", TLSSkipVerify=True), "tls_skip_verify may only be set"),
+        (check("nomad", AddressMode="driver"), "driver may only be set"),
+        (check("nomad", OnUpdate="ignore_warnings"), "ignore_warnings may only"),
+        (template(VaultGrace=1), "VaultGrace has been deprecated"),
+        (template(vaultgrace=1), "VaultGrace has been deprecated"),
+        (job({"LogConfig": {"MaxFiles": 0}}), "minimum number of files"),
         (job({"Resources": {"IOPS": 1}}), "IOPS has been deprecated"),
-        (job({"CSIPluginConfig": {"ID": "nfs"}}), "CSI is not supported"),
         (job({"Kind": "connect-proxy:web"}), "Consul Connect"),
         (job({"DispatchPayload": {"File": "f"}}), "without ParameterizedJob"),
     ],
 )  # fmt: skip
-def test_an_invalid_or_ineffective_block_gets_a_warning_and_no_error(sent, text):
+def test_a_harmless_mistake_gets_a_warning_and_no_error(sent, text):
     submission = read_submission(sent)
 
     assert text in submission.warnings

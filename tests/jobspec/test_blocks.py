@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from nodestate.jobspec.block_rules import block_faults
 from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import read_submission
@@ -13,7 +14,7 @@ def submitted(*tasks):
 
 
 def test_the_blocks_of_a_job_are_read_once():
-    job, _ = submitted({"Services": [{}]})
+    job, *_ = submitted({"Services": [{}]})
     (group,) = job.task_groups
     (task,) = group.tasks
 
@@ -23,7 +24,7 @@ def test_the_blocks_of_a_job_are_read_once():
 
 
 def test_two_tasks_with_the_same_name_keep_their_own_blocks():
-    job, _ = submitted({"Services": [{"Name": "a"}]}, {"Services": [{"Name": "b"}]})
+    job, *_ = submitted({"Services": [{"Name": "a"}]}, {"Services": [{"Name": "b"}]})
 
     services = blocks_of(job).services_in(job.task_groups[0])
 
@@ -31,14 +32,14 @@ def test_two_tasks_with_the_same_name_keep_their_own_blocks():
 
 
 def test_a_block_of_the_wrong_type_hides_no_other():
-    _, warnings = submitted({"Services": "web", "Templates": [{"Perms": "rw"}]})
+    job, warnings, _ = submitted({"Services": "web", "Templates": [{"Perms": "rw"}]})
 
     assert "Services: Expected `array`" in warnings
-    assert 'Failed to parse "rw" as octal' in warnings
+    assert 'Failed to parse "rw" as octal' in "".join(block_faults(job))
 
 
 def test_unreadable_templates_imply_no_constraint():
-    job, _ = submitted({"KillSignal": "SIGINT", "Templates": "x"})
+    job, *_ = submitted({"KillSignal": "SIGINT", "Templates": "x"})
 
     assert shown_job(job).task_groups[0].constraints is None
 

@@ -1,16 +1,13 @@
-"""Tests the warnings for parts of a job file that, as in Nomad, do not reach the job's JSON."""
+"""Tests that no part of a job file is dropped on its way to the job's JSON, as it is in Nomad."""
 
 import pytest
 
-from nodestate.hcl.syntax import Source
-from nodestate.hcl.variables import Inputs
-from nodestate.jobspec.job_file import read_job_file
-from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
+from nodestate.hcl.syntax import HclError
+from tests.jobspec.reading import read
 
 
-def warnings_of(group):
-    text = f'job "j" {{\ngroup "g" {{\n{group}\n}}\n}}\n'
-    return read_job_file(Source("input.hcl", text), Inputs(), {}).warnings
+def group_of(body):
+    return read(f'job "j" {{\ngroup "g" {{\n{body}\n}}\n}}\n')["TaskGroups"][0]
 
 
 def block(name, *lines):
@@ -23,34 +20,38 @@ RESERVED = 'reserved_ports "a" { static = 80 }'
 @pytest.mark.parametrize(
     ("group", "said"),
     [
-        (block("network", RESERVED, 'port "b" {}'), "reserved_ports"),
-        (block("network", 'port "b" { static = 81 }', RESERVED), "reserved_ports"),
-        (block("constraint", 'version = "1"', 'regexp = "a"'), "version has no"),
-        (block("constraint", 'version = "1"', 'value = "2"'), "value has no"),
-        (block("affinity", 'regexp = "a"', 'operator = "!="'), "operator has no"),
-        (block("constraint", "distinct_hosts = true", 'regexp = "a"'), "regexp has no"),
+        (block("constraint", 'version = "1"', 'regexp = "a"'), "a rule by itself"),
+        (block("constraint", 'version = "1"', 'value = "2"'), "a rule by itself"),
+        (block("affinity", 'regexp = "a"', 'operator = "!="'), "a rule by itself"),
+        (
+            block("constraint", "distinct_hosts = true", 'regexp = "a"'),
+            "a rule by itself",
+        ),
         (
             block("constraint", 'distinct_property = "a"', 'attribute = "b"'),
-            "attribute has no",
+            "a rule by itself",
         ),
         (
             block("constraint", 'distinct_property = "a"', "distinct_hosts = true"),
-            "distinct_hosts has no",
+            "a rule by itself",
         ),
-        (block("constraint", 'attribute = "a"', "is_set = true"), "is_set has no"),
-        (block("vault", 'role = "a"'), "role has no"),
+        (block("constraint", 'attribute = "a"', "is_set = true"), "is_set"),
+        (
+            block(
+                "constraint", 'attribute = "a"', 'value = "b"', "distinct_hosts = true"
+            ),
+            "a rule by itself",
+        ),
         ('volume "a" {}\nvolume "a" {}', "same label"),
         (
             block('task "t"', block("config", "mount = []", "mount {}")),
-            'argument "mount"',
+            "is an argument too",
         ),
     ],
 )
-def test_a_dropped_part_is_warned_of_with_its_position_in_the_file(group, said):
-    (warning,) = warnings_of(group)
-
-    assert warning.startswith("input.hcl:")
-    assert said in warning
+def test_a_part_that_would_be_dropped_is_refused_with_its_position(group, said):
+    with pytest.raises(HclError, match=f"^input.hcl:.*{said}"):
+        group_of(group)
 
 
 @pytest.mark.parametrize(
@@ -67,18 +68,14 @@ def test_a_dropped_part_is_warned_of_with_its_position_in_the_file(group, said):
         block('task "t"', block("config", "mount {}", "mount {}")),
     ],
 )
-def test_a_file_that_loses_nothing_has_no_warning(group):
-    assert warnings_of(group) == ()
+def test_a_file_that_loses_nothing_is_read(group):
+    assert group_of(group)["Name"] == "g"
 
 
-def test_warnings_are_limited():
-    assert len(warnings_of("constraint { is_set = true }\n" * 50)) == WARNINGS_MAX
+def test_reserved_ports_are_kept_beside_port_blocks():
+    ports = (RESERVED, 'port "b" { static = 81 }', 'port "c" {}')
 
+    (network,) = group_of(block("network", *ports))["Networks"]
 
-def test_the_overridden_spelling_of_a_repeated_key_gets_a_warning():
-    read, warnings = read_keys(
-        {"priority": 10, "Priority": 20, "Name": "a", "name": "a"}
-    )
-
-    assert read["Priority"] == 20
-    assert warnings == ["Job.priority has no effect here"]
+    assert [one["Value"] for one in network["ReservedPorts"]] == [80, 81]
+    assert [one["Label"] for one in network["DynamicPorts"]] == ["c"]

@@ -9,6 +9,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.jobspec import blocks, file_blocks
@@ -86,7 +87,7 @@ def test_json_jobs_and_job_files_have_the_same_keys(kind):
 VALUES = {
     "IOPS": 1, "MBits": 1, "DiskMB": 1, "VaultGrace": 1, "PerAlloc": True, "Expose": True,
     "Identities": [{"Name": "other", "File": True}], "Vault": {}, "Connect": {},
-    "Chown": True, "GetterInsecure": True,
+    "AccessMode": "single-node-writer", "Chown": True, "GetterInsecure": True,
 }  # fmt: skip
 SINGLE = {"Resources", "LogConfig", "Identity", "ChangeScript"}
 VALID = {
@@ -119,7 +120,7 @@ IN_THE_HEADER = {"ConsulToken", "VaultToken"}
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "name"),
-    [x for x in keys("harmless") if x[1] not in IN_THE_HEADER],
+    [x for x in keys("harmless") if x[1] not in {*IN_THE_HEADER, "MountOptions"}],
     ids=ids,
 )
 def test_a_harmless_key_gets_a_warning(kind, name):
@@ -132,15 +133,16 @@ def test_a_harmless_key_gets_a_warning(kind, name):
 
 
 @pytest.mark.parametrize(("kind", "name"), keys("needed"), ids=ids)
-def test_a_key_classified_as_needed_is_ignored_by_our_agent_with_a_warning(kind, name):
+def test_a_key_classified_as_needed_keeps_a_group_off_real_agents(kind, name):
     sent = job_with(kind, **{name: VALUES.get(name, {"x": 1})})
     volumes = {"data": HostVolume(name="data", path="/data")}
-    (agent,) = nodes(able())
+    agent = replace(*nodes(able("templates")), host_volumes=volumes)
     job = read_submission(sent).job
 
-    assert homes(run(job, replace(agent, host_volumes=volumes))) == ["node-1"]
+    assert homes(run(job, agent)) == []
+    assert homes(run(replace(job, strict=UNSET), agent)) == ["node-1"]
     added = warnings(sent) - warnings(job_with(kind))
-    assert sum(" is ignored: " in one for one in added) == 1
+    assert sum("No agent can run" in one for one in added) == 1
 
 
 NO_EFFECT = {

@@ -132,12 +132,6 @@ def test_an_error_in_the_structure_of_a_file_is_explained(text, said):
     assert said in fault(text)
 
 
-def test_a_groups_vault_block_ignores_newer_arguments_as_in_nomad():
-    job = read('job "j" {\ngroup "g" {\nvault { cluster = "c" }\ntask "t" {}\n}\n}')
-
-    assert task_of(job)["Vault"] == task_of(read(task_with("vault {}")))["Vault"]
-
-
 def test_a_task_takes_the_nearest_vault():
     job = read("""job "j" {
       vault { policies = ["job"] }

@@ -1,17 +1,13 @@
-"""Tests the warnings for keys of a job that have no effect, and for settings that
-are not followed.
-"""
+"""Tests the faults and warnings for keys of a job that have no effect."""
 
-import msgspec
 import pytest
 
 from nodestate.errors import RequestError
 from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
-from nodestate.jobspec.submission import read_submission
-from nodestate.model.encoding import MSGPACK, encode_json
-from nodestate.model.job import Job
+from nodestate.jobspec.submission import read_submission, strict_faults
+from nodestate.model.encoding import encode_json
 from nodestate.texts import decode_json
 
 ROLLING = {"MaxParallel": 1}
@@ -19,14 +15,10 @@ POLICY = {"Attempts": 2, "Mode": "fail"}
 
 
 def warnings(**fields):
-    """Return the lines of the text, without the one that counts them."""
-    _, text = read_submission({"ID": "web", **fields})
-    if not text:
-        return []
-    head, empty, *lines = text.split("\n")
-    assert head == (f"{len(lines)} warnings:" if len(lines) > 1 else "1 warning:")
-    assert empty == ""
-    return [line.removeprefix("* ") for line in lines]
+    """Return the job's warnings, and then each fault of this module behind `refused: `."""
+    job, text, faults = read_submission({"ID": "web", **fields})
+    lines = text.split("\n* ")[1:]
+    return lines + [f"refused: {one}" for one in (*faults, *strict_faults(job))]
 
 
 def in_group(**fields):
@@ -40,16 +32,27 @@ def in_task(**fields):
 @pytest.mark.parametrize(
     ("found", "expected"),
     [
-        (warnings(Prioritty=3), "Job.Prioritty is unknown: did you mean Priority?"),
-        (warnings(Colour="red"), "Job.Colour is unknown: it is ignored"),
-        (in_group(Cuont=0), "Job.TaskGroups[0].Cuont is unknown: did you mean Count?"),
+        (
+            warnings(Prioritty=3),
+            "refused: Job.Prioritty is unknown: did you mean Priority?",
+        ),
+        (warnings(Colour="red"), "refused: Job.Colour is unknown"),
+        (
+            warnings(Constraint=[{"LTarget": "${meta.a}", "Operand": "is_set"}]),
+            "refused: Job.Constraint is unknown: did you mean Constraints?",
+        ),
+        (warnings(Tomorrow=False), "Job.Tomorrow has no effect here"),
+        (
+            in_group(Cuont=0),
+            "refused: Job.TaskGroups[0].Cuont is unknown: did you mean Count?",
+        ),
         (
             in_group(Volumes={"data": {"Sorce": "d"}}),
-            "Job.TaskGroups[0].Volumes[data].Sorce is unknown: did you mean Source?",
+            "refused: Job.TaskGroups[0].Volumes[data].Sorce is unknown: did you mean Source?",
         ),
         (
             in_group(Services=[{"PortLable": "http"}]),
-            "Job.TaskGroups[0].Services[0].PortLable is unknown: did you mean PortLabel?",
+            "refused: Job.TaskGroups[0].Services[0].PortLable is unknown: did you mean PortLabel?",
         ),
         (
             in_task(Consul={"Cluster": "other"}),
@@ -62,7 +65,7 @@ def in_task(**fields):
         ),
     ],
 )
-def test_an_unknown_or_ineffective_key_gets_a_warning(found, expected):
+def test_an_unknown_key_is_refused_and_a_harmless_one_is_warned_of(found, expected):
     assert found == [expected]
 
 
@@ -90,48 +93,31 @@ def test_a_job_that_is_read_back_has_no_unknown_keys():
 
 
 @pytest.mark.parametrize(
-    ("sent", "name", "meta"),
+    ("found", "key"),
     [
-        ({"Name": "a", "name": "b"}, "b", None),
-        ({"name": "a", "Name": "b"}, "b", None),
-        ({"Name": "a", "name": None}, "web", None),
-        ({"Meta": None, "meta": {"a": "1"}}, "web", {"a": "1"}),
-        ({"meta": {"a": 1}, "Meta": None}, "web", None),
+        (warnings(Name="a", name="b"), "Job.Name"),
+        (warnings(meta={"a": "1"}, Meta=None), "Job.Meta"),
+        (in_group(count=3, Count=1), "Job.TaskGroups[0].Count"),
+        (
+            in_group(Services=[{"name": "a", "Name": "b"}]),
+            "Job.TaskGroups[0].Services[0].Name",
+        ),
     ],
 )
-def test_the_last_spelling_of_a_repeated_key_wins(sent, name, meta):
-    job, _ = read_submission({"ID": "web", **sent})
-
-    assert (job.name, job.meta) == (name, meta)
+def test_a_key_with_two_values_in_two_spellings_is_refused(found, key):
+    assert found == [f"refused: {key} is given in two spellings, with different values"]
 
 
-def stored_with(**task):
-    group = {"count": 3, "Count": None, "Tasks": [task]}
-    job, _ = read_submission({"ID": "web", "TaskGroups": [group]})
-    return msgspec.msgpack.decode(MSGPACK.encode(job), type=Job)
+def test_two_spellings_that_agree_pass():
+    assert warnings(Name="a", name="a", Meta=None, meta={"a": "1"}) == []
 
 
-def test_a_null_in_the_last_spelling_unsets_the_same_fields_as_in_nomad():
-    sent = {"user": "a", "killtimeout": 1, "resources": {"cpu": 500}}
-    nulls = dict.fromkeys(("User", "KillTimeout", "Resources"))
-
-    (group,) = stored_with(**sent, **nulls).task_groups
-
-    (task,) = group.tasks
-    assert (group.count, task.kill_timeout, task.resources.cpu) == (1, 5 * 10**9, 100)
-    assert task.user == "a"
-
-
-@pytest.mark.parametrize("keys", [("perms", "Perms"), ("Perms", "perms")])
-def test_the_last_spelling_in_a_block_still_counts_once_the_job_is_stored(keys):
-    template = dict(zip(keys, ("0644", "0600"), strict=True))
-    service = {"Checks": [{"path": "/a", "Path": "/b", "Colour": None}]}
-
-    job = stored_with(Templates=[template], Services=[service])
+def test_the_last_spelling_counts_in_a_block_that_an_old_release_stored():
+    template = {"Perms": "0644", "perms": "0600"}
+    job = complete_job({"TaskGroups": [{"Tasks": [{"Templates": [template]}]}]})
 
     (group,) = job.task_groups
     assert blocks_of(job).of(group, *group.tasks).templates[0].perms == "0600"
-    assert group.tasks[0].services == [{"Checks": [{"Path": "/b", "Colour": None}]}]
 
 
 @pytest.mark.parametrize(
@@ -144,11 +130,13 @@ def test_an_identity_block_without_an_effective_key_counts_as_absent(sent, is_se
     assert (job.task_groups[0].tasks[0].identity is not None) is is_set
 
 
-def test_warnings_about_keys_are_limited():
-    found = warnings(**{f"x{number}": 1 for number in range(WARNINGS_MAX + 5)})
+def test_warnings_and_faults_about_keys_are_limited():
+    names = [f"x{number}" for number in range(WARNINGS_MAX + 5)]
 
-    assert len(found) == WARNINGS_MAX + 1
-    assert found[-1] == "5 more keys have no effect"
+    assert len(warnings(**dict.fromkeys(names, 1))) == WARNINGS_MAX
+    assert warnings(**dict.fromkeys(names, 0))[WARNINGS_MAX:] == [
+        "5 more keys have no effect"
+    ]
 
 
 def test_long_keys_are_cut():
@@ -166,7 +154,7 @@ def test_null_in_a_map_of_texts_is_the_empty_text():
     service = {"Name": "s", "Meta": note, "CanaryMeta": note, "TaggedAddresses": note}
     group = {"Name": "g", "Meta": note, "Tasks": [task], "Services": [service]}
 
-    job, text = read_submission({"ID": "web", "meta": note, "TaskGroups": [group]})
+    job, text, _ = read_submission({"ID": "web", "meta": note, "TaskGroups": [group]})
 
     (group,) = job.task_groups
     (task,) = group.tasks
@@ -237,22 +225,23 @@ def with_key(place, key, value):
 def test_an_empty_value_for_a_key_of_newer_nomad_leaves_the_job_unchanged(
     place, key, value
 ):
-    job, text = with_key(place, key, value)
+    job, text, _ = with_key(place, key, value)
 
-    assert (job, text) == with_key(place, "Unknown", None)
+    assert (job, text) == with_key(place, "Unknown", None)[:2]
 
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("value", ["5m", [1], {"Links": 1, "Name": 1}, [{"Name": 1}]])
 @pytest.mark.parametrize(("place", "key"), LATER_KEYS)
-def test_a_key_that_earlier_releases_dropped_is_not_refused_for_its_type(
-    place, key, value
-):
-    _, text = with_key(place, key, value)
+def test_a_later_key_of_the_wrong_type_is_dropped_only_if_harmless(place, key, value):
+    _, text, faults = with_key(place, key, value)
 
-    is_kept = key in ("Multiregion", "Sticky", "Schedule")
-    other = " is ignored: " if is_kept else f"{key} has no effect"
-    assert ("No agent can run" if key == "Secrets" else other) in text
+    if key in ("MaxRunDuration", "PerAlloc"):
+        assert f"{key} has a value of the wrong type" in faults[0]
+    elif key in ("Secrets", "Sticky", "Schedule"):
+        assert "No agent can run" in text
+    else:
+        assert " is ignored: " in text or f"{key} has no effect" in text
 
 
 @pytest.mark.parametrize(
@@ -271,38 +260,41 @@ def test_a_key_that_earlier_releases_dropped_is_not_refused_for_its_type(
         ),
     ],
 )
-def test_a_reference_to_an_undeclared_secret_gets_a_warning(task, is_named):
+def test_a_reference_to_an_undeclared_secret_is_refused(task, is_named):
     found = "".join(in_task(**task))
 
-    assert ("${secret.db.password} stays text" in found) is is_named
+    assert (
+        'refused: Task "g.t": ${secret.db.password} needs a secret block' in found
+    ) is is_named
 
 
-def test_a_secret_in_a_service_is_warned_of_unless_a_check_sends_it():
+def test_a_secret_in_a_service_is_refused_unless_a_check_sends_it():
     secret = {"Name": "db", "Provider": "nomad", "Path": "a"}
     check = {"Type": "http", "Path": "/", "Header": {"Key": ["${secret.db.key}"]}}
     check |= {"Interval": 10**9, "Timeout": 10**9, "PortLabel": "80"}
     service = {"Name": "s", "Tags": ["${secret.db.tag}"], "Checks": [check]}
 
     assert in_task(Secrets=[secret], Services=[service]) == [
-        'Task "g.t": ${secret.db.tag} is not filled into a service, which is public'
+        'refused: Task "g.t": ${secret.db.tag} is not filled into a service, which is public'
     ]
 
 
 @pytest.mark.parametrize(("named", "count"), [("t", 0), ("", 1)])
-def test_a_secret_in_a_group_check_is_warned_of_unless_the_check_names_a_task(
+def test_a_secret_in_a_group_check_is_refused_unless_the_check_names_a_task(
     named, count
 ):
     check = {"Type": "http", "Path": "/", "Header": {"Key": ["${secret.db.key}"]}}
     check |= {"Interval": 10**9, "Timeout": 10**9, "PortLabel": "80", "TaskName": named}
+    task = {"Name": "t", "Secrets": [{"Name": "db", "Provider": "nomad", "Path": "a"}]}
 
-    found = in_group(Tasks=[{"Name": "t"}], Services=[{"Name": "s", "Checks": [check]}])
+    found = in_group(Tasks=[task], Services=[{"Name": "s", "Checks": [check]}])
 
     assert len(found) == count
 
 
 def test_max_run_duration_is_for_batch_jobs():
     assert in_group(MaxRunDuration=10**9) == [
-        'Group "g": max_run_duration is ignored outside batch jobs'
+        'refused: Group "g": only a batch job can have a max_run_duration'
     ]
 
 
@@ -315,7 +307,7 @@ def test_max_run_duration_is_for_batch_jobs():
         ([{}, {"Path": "b"}], "is defined 2 times"),
     ],
 )
-def test_a_secret_that_may_read_another_variable_is_warned_of(changes, said):
+def test_a_secret_that_may_read_another_variable_is_refused(changes, said):
     secret = {"Name": "db", "Provider": "nomad", "Path": "a"}
 
     found = in_task(Secrets=[secret | one for one in changes])

@@ -1,11 +1,11 @@
-"""Likely mistakes in a job get a warning, and jobs that are right get none."""
+"""Likely mistakes in a job get a fault or a warning, and jobs that are right get neither."""
 
 import json
 from importlib.resources import files
 
 import pytest
 
-from nodestate.jobspec.mistakes import mistake_warnings
+from nodestate.jobspec.mistakes import mistake_faults, mistake_warnings
 from nodestate.jobspec.submission import read_submission
 from tests.jobspec.reading import FILES, read
 
@@ -34,7 +34,8 @@ def template(text, more=""):
 
 
 def mistakes(sent):
-    return list(mistake_warnings(read_submission(sent).job))
+    job = read_submission(sent).job
+    return [*mistake_faults(job), *mistake_warnings(job)]
 
 
 @pytest.mark.sweep
@@ -110,13 +111,14 @@ def mistakes(sent):
         ),
     ],
 )
-def test_a_mistake_gets_one_warning_and_is_not_refused(sent, text):
+def test_a_mistake_is_named_once_and_refused_if_the_work_would_run_wrongly(sent, text):
     submission = read_submission(sent)
-    (warning,) = mistakes(sent)
+    (found,) = mistakes(sent)
+    is_fault = "without a unit" in found or "service " in found
 
-    assert text in warning
-    assert warning in submission.warnings
-    assert submission.faults().reasons == ()
+    assert text in found
+    assert (found in submission.warnings) is not is_fault
+    assert submission.faults().reasons == (found,) * is_fault
 
 
 @pytest.mark.parametrize(
@@ -138,6 +140,7 @@ def test_a_mistake_gets_one_warning_and_is_not_refused(sent, text):
         running('anything = "goes"', "podman"),
         running('class = "Main"', "java"),
         job('update { min_healthy_time = "1ms" }\nshutdown_delay = 0'),
+        job('update { min_healthy_time = "1ns" }'),
     ],
 )
 def test_a_correct_job_gets_no_warning(sent):
@@ -182,14 +185,14 @@ def test_a_template_that_does_not_parse_is_named_with_its_line():
     assert 'cannot parse the template for "a": line 2' in found
 
 
-def test_an_action_without_command_or_with_a_repeated_or_long_name_is_warned_of():
+def test_an_action_without_command_or_with_a_repeated_or_long_name_is_a_mistake():
     sent = job()
     names = ("twice", "twice", "a" * 128, "b" * 129)
     actions = [{"Name": "idle"}, *({"Name": one, "Command": "x"} for one in names)]
     sent["TaskGroups"][0]["Tasks"][0]["Actions"] = actions
 
     assert [one.removeprefix('Task "g.t": the action ') for one in mistakes(sent)] == [
+        '"twice" is defined 2 times',
         '"idle" has no command',
-        '"twice" is defined 2 times, and only the first can be run',
         f'"{"b" * 128}" has a name of over 128 characters',
     ]

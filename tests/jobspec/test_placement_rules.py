@@ -10,13 +10,17 @@ from nodestate.jobspec.placement_rules import (
     NO_DISK_MIGRATION,
     NO_DISTINCT_HOSTS,
     NOT_ON_OWN_AGENT,
-    SKIPPED_CHECKS,
 )
-from nodestate.jobspec.submission import MORE_WARNINGS, read_submission
+from nodestate.jobspec.submission import MORE_WARNINGS, read_submission, strict_faults
 from nodestate.model.node import Node
 
 AGENT = {"nomad.revision": "ca1fb85"}
 RACK = "${meta.rack}"
+
+
+def faults(of_job=None, **of_group):
+    sent = {"ID": "web", "TaskGroups": [{"Name": "g", **of_group}], **(of_job or {})}
+    return list(strict_faults(read_submission(sent).job))
 
 
 def warnings(of_job=None, attributes=None, *, has_acls=False, **of_group):
@@ -139,7 +143,7 @@ def network(host_network):
 @pytest.mark.parametrize(
     ("of_group", "text"),
     [
-        ({"Networks": [{}, {}]}, "only the first network"),
+        ({"Networks": [{}, {}]}, "has only one network"),
         ({"Networks": [network("${node.network}")]}, "is unknown: no node has it"),
         (
             {"Tasks": [{"Resources": {"Networks": [network("public")]}}]},
@@ -147,8 +151,10 @@ def network(host_network):
         ),
     ],
 )
-def test_a_network_that_is_not_assigned_as_written_gets_a_warning(of_group, text):
-    *_, found = warnings(**of_group)
+def test_a_network_that_is_not_assigned_as_written_is_refused_or_warned_of(
+    of_group, text
+):
+    *_, found = faults(**of_group) or warnings(**of_group)
 
     assert text in found
 
@@ -156,8 +162,8 @@ def test_a_network_that_is_not_assigned_as_written_gets_a_warning(of_group, text
 def test_distinct_hosts_does_not_keep_the_groups_of_a_system_job_apart():
     job = {"Type": "system", "Constraints": [{"Operand": "distinct_hosts"}]}
 
-    assert not warnings(job)
-    assert warnings(job | {"TaskGroups": [{}, {}]}) == [NO_DISTINCT_HOSTS]
+    assert not faults(job)
+    assert faults(job | {"TaskGroups": [{}, {}]}) == [NO_DISTINCT_HOSTS]
 
 
 def test_a_consul_service_is_warned_of_if_it_may_land_on_an_agent_without_consul():
@@ -210,10 +216,13 @@ def test_a_check_that_our_own_agent_skips_is_warned_of(service, kind):
     check = {"Type": kind, "Interval": 10**9, "Timeout": 10**9}
 
     found = warnings(
-        None, own, Services=[{"Name": "web", "Checks": [check], **service}]
+        None,
+        own,
+        Services=[{"Name": "web", "Checks": [check], **service}],
+        Tasks=[{"Name": "t", "Driver": "raw_exec"}],
     )
 
-    assert SKIPPED_CHECKS in found
+    assert f"gets no task with a {kind} check" in "".join(found)
 
 
 def test_a_service_feature_that_our_agent_lacks_gets_a_warning():
@@ -257,9 +266,9 @@ def test_a_task_feature_that_our_agent_lacks_gets_a_warning(task, feature, lack)
 @pytest.mark.parametrize(
     ("task", "attributes", "lack"),
     [
-        ({"KillTimeout": 120 * 10**9}, {}, "kill_timeout to 30s"),
+        ({"KillTimeout": 120 * 10**9}, {}, None),
         ({"KillTimeout": 120 * 10**9}, {"nodestate.max_kill_timeout": "1m"}, "to 1m0s"),
-        ({"KillTimeout": 120 * 10**9}, {"nodestate.max_kill_timeout": "?"}, "to 30s"),
+        ({"KillTimeout": 120 * 10**9}, {"nodestate.max_kill_timeout": "?"}, None),
         ({"KillTimeout": 120 * 10**9}, {"nodestate.max_kill_timeout": "2m"}, None),
         ({"User": "www"}, {"nodestate.user": "me"}, 'the user "www"'),
         ({"User": "www"}, {"nodestate.user": "root"}, None),

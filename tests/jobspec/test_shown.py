@@ -14,7 +14,7 @@ from nodestate.jobspec.submission import read_submission
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job
 from nodestate.model.versions import LATEST_VERSION, without_newer_fields
-from nodestate.planning.updates import as_stored, is_destructive
+from nodestate.planning.updates import as_stored, is_destructive, repeats_old_version
 from tests.build import new_state
 from tests.planning.fleets import node, selection_of, state_of
 from tests.steps import finish
@@ -36,7 +36,9 @@ def stored(sent, known=None, version=LATEST_VERSION):
     state = new_state(version=version)
     if known is not None:
         state.put(State.jobs, known)
-    return without_newer_fields(as_stored(state, read_submission(sent).job), version)
+    is_strict = not repeats_old_version(state, read_submission(sent).job)
+    job = read_submission(sent, is_strict=is_strict).job
+    return without_newer_fields(as_stored(state, job), version)
 
 
 def read(job):

@@ -488,7 +488,7 @@ RECORDED = json.loads((Path(__file__).parent / "recorded_validations.json").read
 
 @pytest.mark.parametrize("recorded", RECORDED)
 def test_update_scaling_and_disconnect_are_judged_as_by_nomad_1_6(recorded):
-    job, warnings = read_submission(recorded["job"])
+    job, warnings, _ = read_submission(recorded["job"])
 
     assert (fault_list(rules.faults_of(job)), warnings) == (
         recorded["error"],
@@ -497,7 +497,9 @@ def test_update_scaling_and_disconnect_are_judged_as_by_nomad_1_6(recorded):
 
 
 def test_canaries_count_towards_the_size_of_a_job():
-    job, _ = read_submission({"ID": "a", "TaskGroups": [{"Update": {"Canary": 10**9}}]})
+    job, _, _ = read_submission(
+        {"ID": "a", "TaskGroups": [{"Update": {"Canary": 10**9}}]}
+    )
 
     assert "greater than job_max_count: 1000000001 > 50000" in fault_list(
         rules.faults_of(job)

@@ -35,17 +35,16 @@ BOTH = NOMAD, OWN
 # Of the job, of the task, of the group, the agents that ran it, and the warning.
 ROWS = [
     ({"Multiregion": {"Regions": [{"Name": "a"}]}}, {}, {}, BOTH, "multiregion is ignored"),
-    ({}, {}, {"Volumes": {"v": VOLUME | {"PerAlloc": True}}}, BOTH, "per_alloc is ignored"),
-    ({}, {}, {"Volumes": {"v": VOLUME | {"Sticky": True}}}, BOTH, "sticky is ignored"),
-    ({"Type": "batch"}, {}, {"MaxRunDuration": "5m"}, BOTH, "MaxRunDuration has no effect"),
-    ({"Type": "batch"}, {}, {"MaxRunDuration": -1}, BOTH, "max_run_duration is ignored"),
-    ({}, {"Env": {"P": "${secret.db.password}"}}, {}, BOTH, "${secret.db.password} stays text"),
+    ({}, {}, {"Volumes": {"v": VOLUME | {"PerAlloc": True}}}, BOTH, "with per_alloc, which"),
+    ({}, {}, {"Volumes": {"v": VOLUME | {"Sticky": True}}}, BOTH, "a sticky volume, which"),
+    ({"Type": "batch"}, {}, {"MaxRunDuration": -1}, BOTH, "cannot be negative"),
+    ({}, {"Env": {"P": "${secret.db.password}"}}, {}, BOTH, "needs a secret block"),
     ({}, {"Identities": [{"Name": "a", "File": True}]}, {}, BOTH, "identity is ignored"),
-    ({}, {"Schedule": {"Cron": {"Start": "0 9"}}}, {}, BOTH, "schedule is ignored"),
-    ({}, CSI_PLUGIN, {}, BOTH, "CSI is not supported"),
-    ({}, {"Vault": {}}, {}, [OWN], "empty vault block is ignored"),
-    ({}, NATIVE, {}, [OWN], "connect is ignored"),
-    ({}, {}, CONNECT, [OWN], "connect is ignored"),
+    ({}, {"Schedule": {"Cron": {"Start": "0 9"}}}, {}, BOTH, "a schedule, which"),
+    ({}, CSI_PLUGIN, {}, BOTH, "csi_plugin, which"),
+    ({}, {"Vault": {}}, {}, [OWN], "vault block, which"),
+    ({}, NATIVE, {}, [OWN], "with connect, which"),
+    ({}, {}, CONNECT, [OWN], "with connect, which"),
 ]  # fmt: skip
 
 
@@ -61,7 +60,7 @@ def test_a_job_with_parts_that_a_release_ignored_is_placed_with_a_warning(
     cluster = run(job(of_job, task, **group, **apart), *fleet)
 
     assert len(homes(cluster)) == len(agents)
-    assert read_submission(sent).warnings.count(warning) == 1
+    assert read_submission(sent, is_strict=False).warnings.count(warning) == 1
 
 
 def stored_by(version, wanted):

@@ -95,7 +95,7 @@ def test_unknown_fields_are_named_where_they_are_set(edited):
     [
         ("Vault", {"Policies": ["p"]}, "Vault not enabled"),
         ("Services", [{"Name": "s", "Connect": {"Native": True}}], "Connect"),
-        ("CSIPluginConfig", {"ID": "p"}, "CSI plugin"),
+        ("CSIPluginConfig", {"ID": "p"}, "csi_plugin"),
         ("Identities", [{"Name": "aws"}], "Identities"),
         ("Services", [{"Name": "s", "Identity": {"Name": "consul"}}], "Identity"),
         ("Consul", {"Namespace": "shop"}, "Consul"),
@@ -150,7 +150,7 @@ def test_every_dropped_field_is_a_loss_and_relevant_ones_put_allocations_at_risk
     report = edited.imported().report
 
     assert len(report.losses) == len(unknown) + 1
-    why = "per_alloc is ignored: all allocations on a node share the volume"
+    why = "this version still runs with a volume with per_alloc, which no agent honours"
     why += "; its field Tasks.Consul is dropped"
     assert at_risk(report) == [("sys.g[0]", why)]
 

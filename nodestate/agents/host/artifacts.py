@@ -199,7 +199,7 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
     headers = CIMultiDict(given)
     # Like Go's client, decode gzip only if we asked for it, and not if the job's headers did.
     is_decoded = "Accept-Encoding" not in headers
-    headers.setdefault("Accept-Encoding", "gzip")
+    public = {"Accept-Encoding": headers.get("Accept-Encoding", "gzip")}
     if credentials:
         pair = unquote_to_bytes(
             credentials if ":" in credentials else f"{credentials}:"
@@ -212,17 +212,16 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
         if summed:
             summed.update(piece)
 
-    async def with_login(
+    async def with_headers(
         request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
-        """Resend credentials after a redirect to the same host, unless it goes from HTTPS to HTTP.
+        """Send the job's headers only to the source's host, and never from HTTPS to HTTP.
 
-        aiohttp alone drops them whenever the origin (scheme, host or port) changes.
+        Any header may hold a credential. After a redirect, aiohttp alone would send most headers to
+        any host, and would drop `Authorization` and `Cookie` even for another port of the same host.
         """
         if request.url.host == url.host and request.url.scheme in (url.scheme, "https"):
-            for name in ("Authorization", "Cookie"):
-                if name in headers:
-                    request.headers.setdefault(name, headers[name])
+            request.headers.update(headers)
         return await send(request)
 
     context = await asyncio.to_thread(shared_context, is_lax=True)
@@ -232,10 +231,10 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
             timeout=aiohttp.ClientTimeout(connect=CONNECT_S_MAX),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
-            middlewares=[_with_quoted_url, with_login],
+            middlewares=[_with_quoted_url, with_headers],
             requote_redirect_url=False,
         ) as session,
-        session.get(url, headers=headers, max_redirects=REDIRECTS_MAX) as answer,
+        session.get(url, headers=public, max_redirects=REDIRECTS_MAX) as answer,
     ):
         if answer.status not in (200, 206):
             raise ArtifactError(f"bad response code: {answer.status}")

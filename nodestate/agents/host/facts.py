@@ -1,6 +1,7 @@
 """Fingerprint this machine as a node record, from local sources only."""
 
 import ipaddress
+import math
 import os
 import platform
 import pwd
@@ -25,7 +26,6 @@ from nodestate.agents.identities import NOMAD_VERSION
 from nodestate.errors import ConfigError
 from nodestate.jobspec.agent_support import (
     AGENT_USER,
-    DEFAULT_KILL_TIMEOUT_S_MAX,
     MAX_KILL_TIMEOUT,
     ROOT,
     TASK_USERS,
@@ -127,8 +127,8 @@ class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
     docker: DockerSpec | None = None
     host_volumes: tuple[HostVolume, ...] = ()
     devices: tuple[DeviceSpec, ...] = ()
-    kill_timeout_s_max: float = DEFAULT_KILL_TIMEOUT_S_MAX
-    """Nomad's `max_kill_timeout`; it bounds how long the agent takes to shut down."""
+    kill_timeout_s_max: float = math.inf
+    """The longest `kill_timeout` that a task gets. See also `ending_wait_s_max`."""
 
 
 class _Interface(NamedTuple):
@@ -166,8 +166,10 @@ class Facts:
             "cpu.modelname": _cpu_model(),
             "unique.storage.volume": _volume(data_dir),
             AGENT_USER: _user(),
-            MAX_KILL_TIMEOUT: format_duration(round(spec.kill_timeout_s_max * 1e9)),
         }
+        if math.isfinite(spec.kill_timeout_s_max):
+            limit_ns = round(spec.kill_timeout_s_max * 1e9)
+            self._constants[MAX_KILL_TIMEOUT] = format_duration(limit_ns)
         if spec.task_user:
             users = (spec.task_user, *spec.allowed_users)
             self._constants[TASK_USERS] = ",".join(users)

@@ -20,7 +20,7 @@ from nodestate.agents.environment import (
     environment_of,
     node_variables,
 )
-from nodestate.agents.host.lifecycle.steps import kill_timeout_s
+from nodestate.agents.host.lifecycle.steps import ending_wait_s_max, kill_timeout_s
 from nodestate.agents.host.supervisor import Launch
 from nodestate.agents.host.tree import SECRETS, SHARED
 from nodestate.errors import NodestateError
@@ -107,7 +107,8 @@ def plan_launch(
         log_files_max=max(logs.max_files, 1),
         log_bytes_max=max(logs.max_file_size_mb, 1) << 20,
         kill_signal=kill_signal,
-        kill_timeout_s=kill_timeout_s(task, kill_timeout_s_max),
+        # A supervisor or Docker stops a task by itself only if the agent or the machine ends.
+        kill_timeout_s=kill_timeout_s(task, ending_wait_s_max(kill_timeout_s_max)),
         owns_files=bool(allowed and user),
         secrets=dict(secrets),
         work_dir=(config.work_dir if config else None) or "",

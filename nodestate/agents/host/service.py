@@ -23,6 +23,7 @@ from nodestate.agents.host.health.conditions import Conditions
 from nodestate.agents.host.health.node_checks import NodeCheck, twin_check
 from nodestate.agents.host.known_servers import Connect, KnownServers
 from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.lifecycle.steps import ending_wait_s_max
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
@@ -258,7 +259,8 @@ class HostAgent:
 
     async def _interrupt_all(self) -> None:
         """Begin to stop all allocations; system jobs go last, since they may serve the others."""
-        stop_s = STOP_KILL_TIMEOUTS_MAX * self._machine.spec.kill_timeout_s_max
+        wait_s = ending_wait_s_max(self._machine.spec.kill_timeout_s_max)
+        stop_s = STOP_KILL_TIMEOUTS_MAX * wait_s
         systemd.extend_timeout(2 * stop_s + AFTER_DRAIN_S)
         first = []
         for id_, task in self._running.items():

@@ -23,7 +23,7 @@ from nodestate.agents.host.templates.reads import TemplateReads
 from nodestate.agents.host.tree import Access, Tree
 from nodestate.errors import NodestateError, is_temporary
 from nodestate.jobspec.later_fields import secrets_named
-from nodestate.model.job import Task, TaskSecret
+from nodestate.model.job import DEFAULT_NAMESPACE, Task, TaskSecret
 from nodestate.templating import Dependency, Variable
 
 MASK: Final = "[secret]"
@@ -116,12 +116,12 @@ async def _items_of(
     path: str,
     note: Callable[[str], None],
 ) -> Mapping[str, str]:
-    named = (
-        f'secret "{block.name}": the variable "{path}" in namespace "{block.namespace}"'
-    )
+    # The servers name the job's own namespace, except in an old version of a job (`Job.strict`).
+    namespace = block.named_namespace or DEFAULT_NAMESPACE
+    named = f'secret "{block.name}": the variable "{path}" in namespace "{namespace}"'
     is_told = False
     dependency = Dependency("variable", path)
-    async with aclosing(reads.watch(token, block.namespace, dependency)) as answers:
+    async with aclosing(reads.watch(token, namespace, dependency)) as answers:
         while True:
             answer = await anext(answers)
             if isinstance(answer, Variable):

@@ -45,13 +45,6 @@ FAILED: Final = "Failed to parse job"
 Worker = subprocess.Popen[bytes]
 
 
-class Parsed(msgspec.Struct, frozen=True, array_like=True):
-    """A worker's answer: the job's JSON, and a warning for each dropped part of the file."""
-
-    job: msgspec.Raw
-    warnings: tuple[str, ...]
-
-
 @dataclass
 class _Line:
     """The queue of one client's files. Only the request that holds `turn` may use a worker."""
@@ -80,7 +73,7 @@ class Parser:
         self._idle: list[Worker] = []
         self._lines: dict[tuple[asyncio.AbstractEventLoop, str], _Line] = {}
 
-    async def parse(self, sent: ParseSent, client: str) -> Parsed:
+    async def parse(self, sent: ParseSent, client: str) -> bytes:
         """Parse a job file, or raise a `RequestError` that says what is wrong with the file.
 
         Cancelling the call drops the file, and kills the worker that is parsing it.
@@ -109,7 +102,7 @@ class Parser:
             if not line.file_count:
                 del self._lines[loop, client]
 
-    def _ask(self, file: _File) -> Parsed:
+    def _ask(self, file: _File) -> bytes:
         """Send the file to a worker, and block this thread until the worker answers or ends.
 
         There is no deadline here: the worker has its own, and ends itself.
@@ -133,7 +126,7 @@ class Parser:
         self._idle.append(worker)
         if answer.startswith(b'"'):
             raise RequestError(f"{FAILED}: {msgspec.json.decode(answer)}")
-        return msgspec.json.decode(answer, type=Parsed)
+        return answer.removesuffix(b"\n")
 
     def _take_worker(self) -> Worker:
         with suppress(IndexError):  # none is idle
@@ -193,10 +186,7 @@ async def parse_job(call: HttpCall) -> Reply:
         finally:
             call.call_when_gone(None)
             parsing.cancel()
-    parsed = parsing.result()
-    for warning in parsed.warnings:
-        call.warn(warning)
-    return call.encoded(bytes(parsed.job))
+    return call.encoded(parsing.result())
 
 
 ROUTES: Final = (

@@ -1,6 +1,5 @@
 """The `namespace` commands: list, inspect, status, apply and delete."""
 
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,8 +24,8 @@ _FORM: Final = (
 _READING: Final = "Error retrieving namespaces"
 
 
-def _from_json(session: Session, sent: dict[str, Any]) -> Namespace:
-    fields = known_keys(session, sent, Namespace)
+def _from_json(sent: dict[str, Any]) -> Namespace:
+    fields = known_keys(sent, Namespace)
     if fields.get("Quota") or fields.get("NodePoolConfiguration"):
         raise RequestError("'Quota' and 'NodePoolConfiguration' are not supported")
     return msgspec.convert(fields, Namespace)
@@ -99,9 +98,7 @@ async def _apply(session: Session, client: Client, name_or_path: str) -> None:
     named, description = name_or_path, session.args.description
     # No name has a dot or a slash, so a misspelt path does not become a namespace.
     if named == "-" or {".", "/"} & set(named) or Path(named).is_file():  # noqa: ASYNC240  nothing else runs
-        namespace = read_specification(
-            session, named, partial(_from_json, session), _from_hcl
-        )
+        namespace = read_specification(session, named, _from_json, _from_hcl)
     else:
         with error_prefix(_READING):
             listed = await client.namespaces.list(prefix=named)

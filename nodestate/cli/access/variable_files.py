@@ -15,10 +15,10 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.cli.session import STANDARD_INPUT, CommandError, Session, error_prefix
-from nodestate.cli.specifications import known_keys
+from nodestate.cli.specifications import known_keys, read_json
 from nodestate.errors import RequestError, TextError
 from nodestate.model.text import nomad_name
-from nodestate.texts import FILE_BYTES_MAX, decode_json, place_of
+from nodestate.texts import FILE_BYTES_MAX, place_of
 from nodestate.wire.variables import VariableShown
 
 FORMATS: Final = ("hcl", "json")
@@ -49,10 +49,10 @@ def read_variable(session: Session, path: str, form: str | None) -> VariableShow
     form = form or Path(path).suffix.removeprefix(".")
     try:
         if form == "json" or text.lstrip().startswith("{"):
-            sent = msgspec.convert(decode_json(text, name), dict[str, Any])
+            sent = msgspec.convert(read_json(text, name), dict[str, Any])
         else:
             sent = _from_hcl(re.sub("\r\n?", "\n", text))
-        fields = known_keys(session, sent, VariableShown)
+        fields = known_keys(sent, VariableShown)
         return msgspec.convert(fields, VariableShown, strict=False)
     except (RequestError, TextError, msgspec.ValidationError) as error:
         raise CommandError(

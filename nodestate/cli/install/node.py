@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from nodestate.agents.host.directory import replace_file
 from nodestate.agents.host.facts import Facts
+from nodestate.agents.host.lifecycle.steps import ENDING_WAIT_S_MAX
 from nodestate.cli.flags import Flags, repeated
 from nodestate.cli.install import resolved, service
 from nodestate.cli.install.service import InstalledFile, call
@@ -219,7 +220,8 @@ def _files(session: Session, settings: dict[str, Any], variables: str) -> servic
         files[CONTAINER_ORDER] = service.systemd_file(f"[Unit]\nBefore={UNIT.name}\n")
     # An allocation stops in three stages, each of which may take the whole kill timeout: its leader
     # task, the other main tasks, and the sidecars.
-    stop_ns = 3 * duration_flag(session, "max-kill-timeout")
+    usual_ns = round(ENDING_WAIT_S_MAX * NANOSECONDS)
+    stop_ns = 3 * (duration_flag(session, "max-kill-timeout") or usual_ns)
     stop_ns += duration_flag(session, "drain-on-shutdown")
     if stop_ns > REBOOT_S_MAX * NANOSECONDS:
         session.console.error("Warning: a reboot cuts the drain off after 30 minutes.")

@@ -1,5 +1,6 @@
 """`node stop-tasks`: stop what an agent with `-keep-tasks` has left running."""
 
+import math
 import os
 import sys
 from pathlib import Path
@@ -36,9 +37,10 @@ async def _stop_tasks(session: Session) -> None:
         raise CommandError(
             f"{name} is not an agent's data directory, or you may not read it"
         )
+    limit = installed.max_kill_timeout
     spec = HostSpec(
         docker=DockerSpec(host=host_of(session.environment), infra_image=""),
-        kill_timeout_s_max=parse_duration_ns(installed.max_kill_timeout) / 1e9,
+        kill_timeout_s_max=parse_duration_ns(limit) / 1e9 if limit else math.inf,
     )
     configure_logging("info", "auto", sys.stderr)
     with open_directory(Path(name), session.ids, keeps_tasks=True) as directory:

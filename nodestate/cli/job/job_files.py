@@ -44,9 +44,7 @@ def read_hcl_job(
     inputs = Inputs(environment, files, dict(args.var), args.hcl2_strict is not False)
     source = Source("stdin" if path == STANDARD_INPUT else path, text)
     outside = {**_FUNCTIONS, "uuidv4": Function(session.ids.new_id)}
-    job, declared, warnings = read_job_file(source, inputs, outside)
-    for warning in warnings:
-        session.console.error(f"Warning: {warning}")
+    job, declared = read_job_file(source, inputs, outside)
     # Unlike Nomad, send a value from -var or the environment only if the job declares that
     # variable: any other value is meant for another job.
     given = {**environment, **inputs.flags}

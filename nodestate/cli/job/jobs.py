@@ -55,6 +55,7 @@ from nodestate.cli.session import (
     command,
     error_prefix,
 )
+from nodestate.cli.specifications import read_json
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
@@ -76,7 +77,7 @@ from nodestate.model.job_diff import (
 from nodestate.model.start_first import wish_of
 from nodestate.model.text import format_duration
 from nodestate.portable import writing_whole
-from nodestate.texts import FILE_BYTES_MAX, decode_json
+from nodestate.texts import FILE_BYTES_MAX
 from nodestate.wire.deployments import DeploymentProgress
 from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSent
 
@@ -177,17 +178,19 @@ def read_job(
             from nodestate.cli.job.job_files import read_hcl_job  # noqa: PLC0415  slow to load
 
             return read_hcl_job(session, path, text)
-        sent = decode_json(text, path)
+        sent = read_json(text, path)
     if session.args.var or session.args.var_file:
         raise _unusable(path, "-var and -var-file are for HCL, and this is JSON")
     if isinstance(sent, dict):
-        sent = next((sent[key] for key in reversed(sent) if key.lower() == "job"), sent)
+        sent, *others = [sent[key] for key in sent if key.lower() == "job"] or [sent]
+        if others:
+            raise _unusable(path, "the key Job is given in two spellings")
     if not isinstance(sent, dict):
         raise _unusable(path, "a job is a JSON object, alone or as the key Job of one")
-    job_id = read_keys(sent)[0].get("ID")
+    job_id = read_keys(sent).job.get("ID")
     if not isinstance(job_id, str) or not job_id:
         raise _unusable(path, "the job has no ID")
-    return {**sent, "ID": job_id}, None
+    return {**sent, "ID": sent.get("ID") or job_id}, None
 
 
 def _is_hcl(path: str, text: str) -> bool:
@@ -206,7 +209,7 @@ def _is_hcl(path: str, text: str) -> bool:
 
 def client_for(session: Session, job: Mapping[str, Any]) -> Client:
     """Return a client for the namespace and region that the job names, if any."""
-    job, _ = read_keys(job)
+    job = read_keys(job).job
     named = {
         name.lower(): job[name]
         for name in ("Namespace", "Region")

@@ -1,6 +1,7 @@
 """`node agent`: make this machine a node."""
 
 import asyncio
+import math
 import signal
 import sys
 from contextlib import AsyncExitStack, suppress
@@ -32,7 +33,6 @@ from nodestate.cli.node.own_node import announce
 from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.errors import ConfigError
-from nodestate.jobspec.agent_support import DEFAULT_KILL_TIMEOUT_S_MAX
 from nodestate.logs import configure_logging
 from nodestate.model.holds import REBOOT_WAIT_S
 from nodestate.model.namespace import NAMESPACE_PATTERN
@@ -100,8 +100,7 @@ from nodestate.wire.join_tokens import JoinText
         ),
         duration(
             "max-kill-timeout",
-            "the longest kill_timeout that a task gets",
-            default=f"{DEFAULT_KILL_TIMEOUT_S_MAX}s",
+            "the longest kill_timeout that a task gets; else any, but 30s when the agent ends",
         ),
         Flag("cpu", "<MHz>", "CPU to offer; else all", default=0, kind=int),
         Flag("memory", "<MiB>", "memory to offer; else all", default=0, kind=int),
@@ -211,7 +210,9 @@ def read_spec(session: Session) -> HostSpec:
         reserved_ports=args.reserved_ports,
         dynamic_port_min=args.min_dynamic_port,
         dynamic_port_max=args.max_dynamic_port,
-        kill_timeout_s_max=_seconds(session, "max-kill-timeout"),
+        kill_timeout_s_max=_seconds(session, "max-kill-timeout")
+        if session.args.max_kill_timeout is not None
+        else math.inf,
         drain_deadline_s=drain_deadline_s,
         drain_starts_first=args.start_first,
         reboot_wait_s=_seconds(session, "reboot-wait", may_be_0=True),

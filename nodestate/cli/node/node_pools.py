@@ -1,6 +1,5 @@
 """`node pool`: list, info, apply, delete, nodes, jobs."""
 
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -27,13 +26,13 @@ _FORM: Final = 'expected: node_pool "name" { description = "…" meta { key = "v
 
 
 def read_pool(session: Session, path: str) -> NodePool:
-    return read_specification(session, path, partial(_pool_sent, session), _pool)
+    return read_specification(session, path, _pool_sent, _pool)
 
 
-def _pool_sent(session: Session, sent: dict[str, Any]) -> NodePool:
+def _pool_sent(sent: dict[str, Any]) -> NodePool:
     if value_at(sent, "SchedulerConfiguration"):
         raise RequestError("'SchedulerConfiguration' is not supported")
-    return msgspec.convert(known_keys(session, sent, NodePool), NodePool)
+    return msgspec.convert(known_keys(sent, NodePool), NodePool)
 
 
 def _pool(body: Body) -> NodePool:

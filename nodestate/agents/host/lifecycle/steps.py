@@ -37,6 +37,8 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.job import POSTSTOP, Task
 
+ENDING_WAIT_S_MAX: Final = 30.0
+"""The limit without `-max-kill-timeout`: a machine that shuts down does not wait for any job."""
 KILL_TIMEOUT_S: Final = 5.0
 REGISTRY_S_MAX: Final = 5.0
 """Longest wait for a server to change the registry: a stop must work without servers."""
@@ -154,6 +156,11 @@ def is_ending(record: AllocationRecord) -> bool:
 
 def kill_timeout_s(spec: Task, timeout_s_max: float) -> float:
     return min(spec.kill_timeout / 1e9 or KILL_TIMEOUT_S, timeout_s_max)
+
+
+def ending_wait_s_max(kill_timeout_s_max: float) -> float:
+    """Return the limit of each kill timeout and shutdown delay while the agent itself ends."""
+    return ENDING_WAIT_S_MAX if math.isinf(kill_timeout_s_max) else kill_timeout_s_max
 
 
 def stop_on_client_after_s(record: AllocationRecord) -> float:
@@ -327,7 +334,10 @@ class _Turn:
         if stop is None:
             return
         if task.phase is RunPhase.RUNNING:
-            timeout_s = kill_timeout_s(spec, self._around.kill_timeout_s_max)
+            limit_s = self._around.kill_timeout_s_max
+            if self.record.is_interrupted:
+                limit_s = ending_wait_s_max(limit_s)
+            timeout_s = kill_timeout_s(spec, limit_s)
             if stop.is_waiting:
                 is_listed = spec.name in self._around.listed
                 delay_ns = spec.shutdown_delay
@@ -393,7 +403,7 @@ class _Turn:
             stop = replace(stop, stage=StopStage.DELAYING, since_s=now_s)
         delay_s = 0.0 if transition and transition.no_shutdown_delay else delay_ns / 1e9
         if self.record.is_interrupted:  # no job holds up the agent's end for long
-            delay_s = min(delay_s, self._around.kill_timeout_s_max)
+            delay_s = min(delay_s, ending_wait_s_max(self._around.kill_timeout_s_max))
         if stop.stage is StopStage.DELAYING and self._has_come(stop.since_s + delay_s):
             stop = replace(stop, stage=StopStage.SIGNALLING, since_s=now_s)
         return stop

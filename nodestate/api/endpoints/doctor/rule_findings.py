@@ -17,10 +17,12 @@ from nodestate.api.endpoints.metrics.gauges import missing_gauges
 from nodestate.calls.rule_filters import RuleFilter, current_plan
 from nodestate.fsm.conditions import heard_until_ns
 from nodestate.fsm.state import State
+from nodestate.jobspec.features import skipped_checks
 from nodestate.jobspec.later_fields import ignored_parts
+from nodestate.jobspec.submission import strict_faults
 from nodestate.model.conditions import DUPLICATE_AGENT, UNREACHABLE
 from nodestate.model.holds import hold_of
-from nodestate.model.job import JobStatus
+from nodestate.model.job import Job, JobStatus
 from nodestate.model.node import INELIGIBLE, ConditionStatus, Node, NodeKey
 from nodestate.model.node_rule import NodeRule, Standing
 from nodestate.model.text import NANOSECONDS
@@ -195,14 +197,33 @@ def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Fi
     unfinished = [one for one in state.jobs.values() if one.status != JobStatus.DEAD]
     for job in (one for one in unfinished if not one.stop):
         yield
-        parts = (part for one in job.task_groups for part in ignored_parts(job, one))
-        if allowed.allows_namespace(job.namespace, LIST_JOBS) and any(parts):
+        if allowed.allows_namespace(job.namespace, LIST_JOBS) and _lacks_part(
+            state, job
+        ):
             ignoring.add(job.parent_id or job.id)
     if ignoring:
         title = f"Jobs that run without a part that they ask for: {_named([*ignoring])}"
-        command = "nodestate job inspect -namespace '*' JOB | nodestate job validate -"
+        command = "nodestate job inspect -namespace '*' JOB | nodestate job plan -"
         notes.append(note(check="jobs-ignored", title=title, command=command))
     return notes
+
+
+def _lacks_part(state: State, job: Job) -> bool:
+    """Say whether a job runs without a part, mostly since it is older than `Job.strict`."""
+    if any(part for group in job.task_groups for part in ignored_parts(job, group)):
+        return True
+    if job.strict:
+        return False
+    if any(strict_faults(job)):
+        return True
+    unchecked = {one.name for one in job.task_groups if any(skipped_checks(job, one))}
+    return any(
+        one.task_group in unchecked
+        and not one.is_terminal
+        and (node := state.node(one.node_key))
+        and node.has_own_agent
+        for one in (state.allocations_of(job.key) if unchecked else ())
+    )
 
 
 def _dead_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:

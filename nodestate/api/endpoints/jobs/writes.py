@@ -68,7 +68,7 @@ from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.launches import NO_TIME_LEFT, next_launch
 from nodestate.planning.reconciled import Changes
 from nodestate.planning.roster import Roster
-from nodestate.planning.updates import as_stored, with_known_pace
+from nodestate.planning.updates import as_stored, repeats_old_version, with_known_pace
 from nodestate.planning.views import JobViews
 from nodestate.wire import ABSENT
 from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
@@ -218,7 +218,8 @@ async def _job_in_namespace(
     """
     namespace = request.read_namespace(call.query)
     state = call.backend.view.state()
-    submission = read_submission(
+    read = partial(
+        read_submission,
         sent,
         namespace=namespace,
         region=call.backend.config.region,
@@ -227,6 +228,7 @@ async def _job_in_namespace(
         oversubscribes=state.scheduler.memory_oversubscription_enabled,
         needs_id=needs_id,
     )
+    submission = read()
     job = submission.job
     for key, token in (
         ("ConsulToken", job.consul_token),
@@ -238,6 +240,9 @@ async def _job_in_namespace(
         job = replace(job, namespace=namespace)
     request.check_namespace(job.namespace)
     await _permit_in(call, job.namespace, capability)
+    if repeats_old_version(call.backend.view.state(), job):
+        submission = read(is_strict=False)
+        job = replace(submission.job, namespace=job.namespace)
     of_paths = filter(None, [path_warning(state, job)])
     return submission._replace(job=job).with_warning(*call.warnings, *of_paths)
 
