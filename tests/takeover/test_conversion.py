@@ -20,7 +20,7 @@ from nodestate.model.command import ScaleJob
 from nodestate.model.job import JOB_COUNT_MAX, ChildrenSummary, GroupSummary, JobStatus
 from nodestate.model.node import NodeStatus
 from nodestate.planning.forecast import dry_run
-from nodestate.planning.updates import as_stored, repeats_old_version
+from nodestate.planning.updates import as_stored
 from nodestate.takeover.keystore import read_nomad_keys
 from nodestate.takeover.reading import INDEX_MARGIN, read_snapshot
 from tests.fsm import invariants, test_work_properties as properties
@@ -104,8 +104,7 @@ def test_unchanged_job_files_make_no_new_version():
         sent = case(path.stem)[1]["Answer"]
         if known := isinstance(sent, dict) and state.job(("default", sent["ID"])):
             canonicalize(sent)
-            is_strict = not repeats_old_version(state, read_submission(sent).job)
-            job = as_stored(state, read_submission(sent, is_strict=is_strict).job)
+            job = as_stored(state, read_submission(sent, is_strict=False).job)
             is_same[job.id] = is_same_spec(known, job)
 
     # Nomad added a sidecar task to the one, and had other variables for the other.
