@@ -963,22 +963,35 @@ async def test_an_owner_name_already_used_for_other_holds_is_refused(fleet):
 # Names
 
 
-async def test_a_node_name_that_is_one_shell_word_is_passed_on_with_a_warning(empty):
-    names = ["ü", "büro-1", "web+1", "a@b,c"]
+async def test_a_node_name_that_can_mean_nothing_else_is_passed_on(empty):
+    names = ["ü", "büro-1", "web+1"]
     await empty.add(*names)
     program = ["sh", "-c", f'exec {empty.script} "$1"', "--", "{}"]
 
     ran = await empty.roll(*ALL, "-parallel", "8", program=program)
 
     assert (ran.code, sorted(empty.rebooted)) == (0, sorted(names))
-    assert ran.err.count("could take it for more than a name") == len(names)
+    assert "Warning" not in ran.err
 
 
 @pytest.mark.parametrize(
     "name",
-    ["x; echo SECOND", "-V", "a b", "{id}", "$(id)", "'", "*", "=ls", "a\u202eb"],
+    [
+        "x; echo SECOND",
+        "-V",
+        "a b",
+        "{id}",
+        "$(id)",
+        "'",
+        "*",
+        "=ls",
+        "a\u202eb",
+        "root@mail",
+        "a,b",
+        "../a",
+    ],
 )
-async def test_a_node_name_with_shell_syntax_is_refused_even_with_yes(empty, name):
+async def test_a_node_name_with_syntax_is_refused_even_with_yes(empty, name):
     await empty.add("web1", name)
 
     ran = await empty.roll(*ALL, program=["echo", "--", "host", "{}"])
@@ -992,7 +1005,7 @@ async def test_a_node_name_with_shell_syntax_is_refused_even_with_yes(empty, nam
     ("name", "words", "said"),
     [
         ("-oProxyCommand=x", ["{}"], "could pass for a flag"),
-        ("a@b", ["-c", "ssh {} reboot"], "must be a whole argument"),
+        ("a+b", ["-c", "ssh {} reboot"], "must be a whole argument"),
         ("a\0b", ["{}"], "cannot be an argument"),
         ("web1", ["root@{}"], '{} is "web1" for another node too'),
         ("web2", ["{address}"], "{address} is"),

@@ -42,7 +42,6 @@ from nodestate.cli.roll.roll_program import (
     arguments_for,
     living_pid,
     values_of,
-    warnings_for,
 )
 from nodestate.cli.roll.roll_scope import Scope, matching
 from nodestate.cli.roll.rolling import (
@@ -154,9 +153,6 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
         console.error(
             f"Warning: {quoted(name)} no longer exists, and is left out of the roll"
         )
-    for target in survey.left:
-        for warning in warnings_for(session.args.program, survey.fleet[target.id]):
-            console.error(f"Warning: {warning}")
     if options.awaits_restart and any(one.is_external for one in survey.left):
         console.output(_NO_AGENT)
     if session.args.plan:

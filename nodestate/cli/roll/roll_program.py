@@ -4,7 +4,6 @@ Agents choose their nodes' names and addresses, so neither is trusted to be safe
 """
 
 import re
-import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -17,6 +16,7 @@ from nodestate.wire.nodes import NodeStub
 PLACEHOLDER: Final = re.compile(r"\{(?:id|address)?\}")
 PLAIN: Final = re.compile(r"(?:\w|::)[\w.:-]*", re.ASCII)
 """Matches a text that has no special meaning to a shell, a terminal or a parser of flags."""
+_SYNTAX: Final = re.compile(r"[^\w.:+\x80-\U0010ffff-]", re.ASCII)
 
 
 def values_of(node: NodeStub) -> dict[str, str]:
@@ -42,35 +42,24 @@ def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
                     f"{placeholder} is empty or has a zero byte, so it cannot be an argument"
                 )
             start = f"{placeholder} is {quoted(value)}, which"
-            if node.external or not _is_one_word(value):
+            if node.external or not _is_only_a_name(value):
                 # Such a value is unsafe even as a whole argument, since `ssh` joins its arguments
                 # for the remote shell.
-                raise ValueError(f"{start} could pass for a flag or a second command")
+                raise ValueError(
+                    f"{start} could pass for a flag or a second command, or name another host"
+                )
             if word != placeholder:
                 # The placeholder is only part of an argument, as in `logs/{}` or `root@{}`.
                 raise ValueError(f"{start} must be a whole argument")
     return [PLACEHOLDER.sub(lambda found: values[found[0]], word) for word in words]
 
 
-def warnings_for(words: Sequence[str], node: NodeStub) -> list[str]:
-    """Return a warning for each value that is safe in a shell, but that the program may interpret.
+def _is_only_a_name(value: str) -> bool:
+    """Say whether no shell or program reads more than a name in the value, as in `büro-1`.
 
-    For example, ssh reads the node name `root@mail` as a user and a host.
+    For example, ssh reads `root@mail` as a user and another host, and Ansible `a,b` as two hosts.
     """
-    return [
-        f'{placeholder} is {quoted(value)} for node "{node.id}", and the command could take it for more'
-        " than a name; -skip leaves a node out"
-        for placeholder, value in values_of(node).items()
-        if placeholder in words and not PLAIN.fullmatch(value)
-    ]
-
-
-def _is_one_word(value: str) -> bool:
-    """Say whether a shell passes the value on as it is, as it does `büro-1` or `web+1`."""
-    in_ascii = value.encode("ascii", "ignore").decode()
-    has_syntax = in_ascii and shlex.quote(in_ascii) != in_ascii
-    # With `=` first, zsh looks for a program of that name.
-    return value.isprintable() and not has_syntax and value[0] not in "-="
+    return value.isprintable() and value[0] != "-" and not _SYNTAX.search(value)
 
 
 def process_mark(pid: int) -> str:
