@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from nodestate.jobspec.blocks import (
+    CONSUL,
     NOMAD,
     SELINUX_LABELS,
     Blocks,
@@ -150,6 +151,8 @@ def _group_faults(group: TaskGroup, view: JobBlocks) -> Iterator[str]:
 
 
 def _service_faults(service: JobService) -> Iterator[str]:
+    if service.provider not in (CONSUL, NOMAD):
+        yield f'Service provider must be "consul", or "nomad"; not "{service.provider}"'
     if service.address_mode not in ("auto", *_ADDRESS_MODES):
         yield (
             'Service address_mode must be "auto", "host", or "driver"; '

@@ -72,6 +72,9 @@ class Demand(NamedTuple):
         )
 
 
+_TOO_MANY: Final = Demand("blocks.many", f"a job of more than {BLOCKS_MAX} blocks")
+
+
 def features_of(attributes: Mapping[str, str] | None) -> frozenset[str]:
     """Return the features that a node's attributes list."""
     return _names_in((attributes or {}).get(FEATURES, ""))
@@ -170,7 +173,7 @@ def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
         return  # such a task needs no feature
     view = blocks_of(job)
     if view.are_too_many:
-        yield Demand("blocks.many", f"a job of more than {BLOCKS_MAX} blocks")
+        yield _TOO_MANY
         return
     for name in used:
         # A malformed list of blocks is read as empty, so the task would start without its files.
@@ -188,7 +191,10 @@ def skipped_checks(job: Job, group: TaskGroup) -> Iterator[tuple[Demand, str]]:
     Without the check, a deployment would succeed although nothing listens.
     """
     view = blocks_of(job)
-    if view.are_too_many or not group.tasks:
+    if not group.tasks:
+        return
+    if view.are_too_many:
+        yield _TOO_MANY, group.tasks[0].name
         return
     for task in (None, *group.tasks):
         blocks, name = view.of(group, task), (task or group.tasks[0]).name

@@ -106,7 +106,7 @@ def read_submission(
     read.setdefault("ID", "")
     read["Region"] = read.get("Region") or region
     if is_strict:
-        faults += islice(_contradictions(read), FAULTS_MAX)
+        faults += islice(_lost_fields(read), FAULTS_MAX)
     job = complete_read(read, namespace=namespace)
     if is_strict:
         job = replace(job, strict=True)
@@ -212,11 +212,18 @@ def _deprecations(task: Task) -> Iterator[str]:
         )
 
 
-def _contradictions(read: Sent) -> Iterator[str]:
-    """Yield a fault for each pair of fields of which only one can hold.
+def _lost_fields(read: Sent) -> Iterator[str]:
+    """Yield a fault for each field that would be lost when the defaults are filled in.
 
     This needs the job as it was sent: once the defaults are filled in, every task has a `CPU`.
     """
+    for name in (
+        "Update",
+        "Migrate",
+        "Reschedule",
+    ):  # `defaults` would skip another type
+        if not isinstance(read.get(name, {}), dict):
+            yield f"Job.{name} must be an object"
     for group in dicts_in(read.get("TaskGroups")):
         owner = f'Group "{group.get("Name")}"'
         is_prevented = group.get("PreventRescheduleOnLost", False)

@@ -24,6 +24,7 @@ UNMET = [
     ({"Services": [{"Name": "web", "Connect": {"Native": True}}]}, "connect"),
     ({"Services": [{"Name": "web", "PortLabel": "80", "Checks": [CHECK]}]}, "grpc"),
     ({"Services": [{"Checks": [CHECK | {"Interval": "1s"}]}]}, "cannot be read"),
+    ({"Services": [{"Name": f"s{n}"} for n in range(1001)]}, "more than 1000"),
 ]
 
 

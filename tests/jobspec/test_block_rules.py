@@ -38,6 +38,9 @@ def template(**fields):
 @pytest.mark.parametrize(
     ("sent", "text"),
     [
+        (service(Provider="Nomad"), 'or "nomad"; not "Nomad"'),
+        (job() | {"Update": [{"Canary": 1}]}, "Job.Update must be an object"),
+        (job() | {"Reschedule": "never"}, "Job.Reschedule must be an object"),
         (service(AddressMode="far"), 'or "driver"; not "far"'),
         (service(AddressMode="host", Address="a"), "if address is set"),
         (service(AddressMode="driver"), 'cannot use address_mode="driver"'),

@@ -1,6 +1,7 @@
 """Tests which features a task group needs from our own agent."""
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.jobspec import docker_config, features
@@ -36,10 +37,13 @@ def test_a_feature_is_listed_once_with_the_first_task_that_needs_it():
     assert needed({}, with_template, with_template) == [("templates", "t1")]
 
 
-def test_a_job_that_earlier_agents_could_run_needs_no_feature():
+def test_only_an_old_version_of_a_job_runs_without_its_services():
     task = {"Identity": {"Env": True}, "Services": [{"Name": 1}]}
+    job = job_of(task, Services=[{"Name": "web"}] * (BLOCKS_MAX + 1))
+    (group,) = job.task_groups
 
-    assert not needed(task, Services=[{"Name": "web"}] * (BLOCKS_MAX + 1))
+    assert [one.feature for one in demands_of(job, group)] == ["blocks.many"]
+    assert not demands_of(replace(job, strict=UNSET), group)
 
 
 def test_a_task_over_the_block_limit_needs_the_many_blocks_feature():
