@@ -614,10 +614,13 @@ class HostAgent:
 
         Strays (runs that no allocation owns) are waited for too.
         """
-        own = work.record.assignment
+        own, folders = work.record.assignment, self._machine.folders
         replaced = Lineage(self.allocations, self._agent.machines).predecessors(own.id)
-        if recorded := [id_ for id_ in replaced if id_ in self.allocations]:
-            work.recorder.put(inputs.linked(work.record, recorded[0]))
+        for id_ in replaced:
+            # A predecessor whose record is damaged may still have the disk.
+            if id_ in self.allocations or not await READERS.run(folders.is_empty, id_):
+                work.recorder.put(inputs.linked(work.record, id_))
+                break
         stopping = [
             (other, task)
             for id_, task in self._running.items()

@@ -111,7 +111,7 @@ def listed(
 
 
 def linked(record: AllocationRecord, previous_id: str) -> AllocationRecord:
-    """Make `previous_id` the allocation's predecessor, skipping those that have no record here.
+    """Make `previous_id` the allocation's predecessor, skipping those that have left nothing here.
 
     After a snapshot restore nothing would be known of the skipped allocations, and the chain of
     predecessors would break.
