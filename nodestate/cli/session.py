@@ -32,6 +32,7 @@ from nodestate.model.text import (
     NANOSECONDS,
     format_rfc3339,
     parse_duration_ns,
+    quoted,
 )
 from nodestate.texts import FILE_BYTES_MAX, decode_text, read_text, setting_in
 
@@ -258,14 +259,32 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         """Return a copy of the environment in which each connection flag overrides its variable."""
         variables = dict(self.environment)
         for flag, name in CLIENT_VARIABLES.items():
-            if value := getattr(self.args, flag, ""):
-                variables[f"NODESTATE_{name}"] = "true" if value is True else str(value)
+            value = getattr(self.args, flag, None)
+            if value is None or value is False:
+                continue
+            variables[f"NODESTATE_{name}"] = "true" if value is True else str(value)
+            # An empty flag means "none", and must not fall back to the shell's token.
+            variables.pop(f"NOMAD_{name}", None)
         return variables
 
     def setting(self, flag: str, variable: str, default: str = "") -> str:
         """Return a flag's value, or else that of `NODESTATE_<variable>` or `NOMAD_<variable>`."""
-        given: str = getattr(self.args, flag, "")
-        return given or setting_in(self.environment, variable) or default
+        given: str | None = getattr(self.args, flag, None)
+        if given is None:
+            given = setting_in(self.environment, variable)
+        return given or default
+
+    def refuse_contradiction(self, flag: str, value: str, source: str) -> None:
+        """Raise if the flag was given, and `source`, such as "the file", has another value for it.
+
+        An environment variable is only a default, and contradicts nothing.
+        """
+        given: str = getattr(self.args, flag, None) or value
+        includes_all = (flag, given) == ("namespace", "*")
+        if given != value and not includes_all:
+            raise self.refuse(
+                f"-{flag} is {quoted(given)}, but {source} has {quoted(value)}: remove one of them"
+            )
 
 
 def duration_flag(session: Session, flag: str) -> int:
@@ -508,7 +527,7 @@ def connection_flags() -> list[Flag]:
         Flag(
             "token",
             "<secret>",
-            "token; else NODESTATE_TOKEN, NOMAD_TOKEN",
+            "token, or none if empty; else NODESTATE_TOKEN, NOMAD_TOKEN",
             may_be_empty=True,
         ),
         Flag("region", "<name>", "region to ask for"),

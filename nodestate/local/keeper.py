@@ -241,9 +241,8 @@ def _environment(
     # `up` itself warns once that a container's servers listen only on loopback. Each server's own
     # warning would advise `-http`, a flag that `up` does not take.
     environment.pop(CONTAINER_VARIABLE, None)
-    if (
-        cluster.token
-    ):  # the variable would override the files, and could open the cluster
+    if cluster.token:
+        # The variable would override the files, and could open the cluster.
         environment.pop(ACL_VARIABLE, None)
     # Set the host here, not in the server's configuration file: if SIGKILL leaves the directory
     # behind, a later start from it must not open the port.

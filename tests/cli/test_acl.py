@@ -73,12 +73,12 @@ async def test_a_policy_is_shown_with_its_rules(scripted, run):
 
 
 async def test_a_policy_is_deleted(scripted, run):
-    scripted.on(POLICY, Answer(""))
+    scripted.on(POLICY, Answer({"Name": "reader"}))
 
     ran = await run("acl policy delete reader")
 
     assert (ran.code, ran.out) == (0, "Successfully deleted reader policy!\n")
-    assert scripted.asked[0].method == "DELETE"
+    assert scripted.asked[-1].method == "DELETE"
 
 
 # `acl role …`.

@@ -176,6 +176,8 @@ async def test_a_refusal_is_quoted_and_an_unknown_outcome_exits_with_3(
     lost = Answer("ask again", 504, headers={"X-Nodestate-Outcome": "unknown"})
     scripted.add_nodes(node())
     scripted.on("/v1/jobs", Answer([job_stub()]))
+    if line in WRITES:
+        scripted.on("GET /v1/acl/policy/p", Answer({"Name": "p"}))
     failed = 255 if line == "job plan -" else 1
 
     for refusal in (Answer("Permission denied", 403), Answer("No cluster leader", 503)):

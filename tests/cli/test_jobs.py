@@ -15,6 +15,7 @@ from nodestate.model.job_diff import (
     ObjectDiff,
     TaskDiff,
 )
+from tests.build import job_body
 from tests.cli.conftest import cells
 from tests.scripted_server import Answer
 from tests.scripted_work import (
@@ -454,25 +455,77 @@ async def test_a_file_that_is_not_there_is_named(run, tmp_path):
     assert ran.err.endswith("none.json: cannot be read: No such file or directory\n")
 
 
+OWN_PLACE = '{"ID": "web", "Namespace": "own", "Region": "r1"}'
+
+
 @pytest.mark.parametrize(
-    ("text", "query"),
+    ("flags", "text", "query"),
     [
-        ('{"ID": "web"}', {"namespace": "flag"}),
-        (
-            '{"ID": "web", "Namespace": "own", "Region": "r1"}',
-            {"namespace": "own", "region": "r1"},
-        ),
-        ('{"ID": "web", "Namespace": "", "Region": 7}', {"namespace": "flag"}),
+        ("-namespace flag", '{"ID": "web"}', {"namespace": "flag"}),
+        ("-namespace flag", '{"ID": "web", "Namespace": ""}', {"namespace": "flag"}),
+        ("", '{"ID": "web", "Region": 7}', {"namespace": "shell"}),
+        ("", OWN_PLACE, {"namespace": "own", "region": "r1"}),
+        ("-namespace own -region r1", OWN_PLACE, {"namespace": "own", "region": "r1"}),
+        ("-namespace *", OWN_PLACE, {"namespace": "own", "region": "r1"}),
     ],
 )
-async def test_the_namespace_in_the_job_file_overrides_the_flag(
-    scripted, run, text, query
+async def test_the_job_file_or_a_flag_overrides_the_shells_namespace(
+    scripted, run, flags, text, query
 ):
     scripted.on("/v1/jobs", Answer({"EvalID": ""}))
 
-    await run("job run -namespace flag -", typed=text)
+    await run(
+        f"job run {flags} -", typed=text, environment={"NOMAD_NAMESPACE": "shell"}
+    )
 
     assert scripted.queries("/v1/jobs") == [query]
+
+
+@pytest.mark.parametrize(
+    ("line", "code"), [("job run", 1), ("job run -output", 1), ("job plan", 255)]
+)
+@pytest.mark.parametrize(
+    ("flag", "text"),
+    [
+        ("-namespace", OWN_PLACE),
+        ("-region", OWN_PLACE),
+        ("-namespace", '{"job": {"id": "web", "namespace": "default"}}'),
+        ("-namespace", 'job "web" {\n  namespace = "prod"\n}\n'),
+    ],
+)
+async def test_a_flag_that_contradicts_the_job_file_is_refused(
+    scripted, run, line, code, flag, text
+):
+    ran = await run(f"{line} {flag} staging -", typed=text)
+
+    assert (ran.code, ran.out, scripted.asked) == (code, "", [])
+    assert f'{flag} is "staging", but the file' in ran.err
+
+
+@pytest.mark.parametrize(
+    ("beside", "code"),
+    [
+        ({"Namespace": "staging"}, 1),
+        ({"EnforceIndex": True, "JobModifyIndex": 7}, 1),
+        ({"PreserveCounts": True}, 1),
+        ({"PreserveCounts": False, "Namespace": "", "Submission": None}, 0),
+    ],
+)
+async def test_no_key_beside_the_job_is_dropped(scripted, run, beside, code):
+    scripted.on("/v1/jobs", Answer({"EvalID": ""}))
+
+    ran = await run("job run -", typed=json.dumps({"Job": {"ID": "web"}, **beside}))
+
+    assert (ran.code, bool(scripted.asked)) == (code, code == 0)
+
+
+async def test_the_command_that_a_plan_offers_goes_where_the_plan_went(api, run):
+    await api.put("/v1/namespace/staging", {"Name": "staging"})
+    place = f"-address=http://127.0.0.1:{api.port} -region=global -namespace=staging"
+
+    ran = await run(f"job plan {place} -", typed=json.dumps(job_body("web")))
+
+    assert f"nodestate job run -check-index 0 {place} -\n" in ran.out
 
 
 # An example to begin with, that works as it is.

@@ -243,6 +243,7 @@ async def test_flags_override_nodestate_variables_which_override_nomad_variables
         ([], {"NOMAD_TOKEN": "nomads"}, "nomads"),
         ([], {"NOMAD_TOKEN": "nomads", "NODESTATE_TOKEN": "ours"}, "ours"),
         (["-token=flag"], {"NODESTATE_TOKEN": "ours"}, "flag"),
+        (["-token", ""], {"NOMAD_TOKEN": "nomads", "NODESTATE_TOKEN": "ours"}, None),
     ],
 )
 async def test_the_token_is_sent(scripted, run, flags, environment, token):

@@ -5,9 +5,11 @@ import json
 import pytest
 
 from nodestate.cli.catalog import all_commands
+from tests.api.conftest import running_api
 from tests.api.leading import running_site, service
 from tests.api.working import submit
 from tests.cli.conftest import run_at, run_command
+from tests.scripted_server import Answer
 
 MAY_BE_EMPTY = {
     "m", "message", "description", "source", "token", "tls-server-name", "t", "page-token",
@@ -181,3 +183,71 @@ def test_var_lock_refuses_an_empty_command():
     ran = run_command(["var", "lock", "locks/a", ""])
 
     assert (ran.code, "and a <command>" in ran.err) == (1, True)
+
+
+NO_ID = "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04"
+DESTROYS = """namespace "*" {
+  variables {
+    path "*" { capabilities = ["destroy"] }
+  }
+}"""
+
+
+@pytest.fixture
+async def manager():
+    """Run commands with the management token, in a cluster that has the variable `app/db`."""
+    async with running_api(acl_enabled=True) as api:
+        secret = (await api.put("/v1/acl/bootstrap")).json["SecretID"]
+
+        async def manager(line, **options):
+            address, environment = (
+                f"http://127.0.0.1:{api.port}",
+                {"NOMAD_TOKEN": secret},
+            )
+            return await run_at(address, line, environment=environment, **options)
+
+        await manager("var put app/db password=x")
+        yield manager
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "var purge app/d",
+        "var purge -check-index 0 app/d",
+        "var purge -namespace defualt app/db",
+        "namespace delete def",
+        "acl policy delete reader",
+        f"acl role delete {NO_ID}",
+        f"acl token delete {NO_ID}",
+        "node pool delete gpu",
+        "node rule delete disk",
+        "node join-token delete 5f1c0e7a9b3d2c48",
+        "service delete web one",
+    ],
+)
+async def test_deleting_what_does_not_exist_fails(manager, line):
+    ran = await manager(line)
+
+    assert (ran.code, ran.out) == (1, "")
+
+
+async def test_a_token_that_may_only_destroy_learns_whether_it_has_purged(manager):
+    await manager("acl policy apply destroys -", typed=DESTROYS)
+    made = await manager("acl token create -json -policy destroys")
+    line = f"var purge -token {json.loads(made.out)['SecretID']} app/db"
+
+    first, second = await manager(line), await manager(line)
+
+    assert (first.code, second.code) == (0, 1)
+    assert 'namespace "default" has no variable "app/db"' in second.err
+
+
+async def test_a_purge_whose_answer_is_lost_succeeds_at_the_next_server(scripted):
+    lost = Answer("ask again", 504, headers={"X-Nodestate-Outcome": "unknown"})
+    scripted.on("/v1/var/a", Answer({"Path": "a"}, 409), lost, Answer("", 204))
+    both = f"{scripted.address},{scripted.address.replace('127.0.0.1', 'localhost')}"
+
+    ran = await run_at(both, "var purge a")
+
+    assert (ran.code, len(scripted.asked)) == (0, 3)

@@ -287,7 +287,7 @@ def with_bytes(line, *words, typed="", **environment):
     ("flags", "typed", "method", "body"),
     [
         ("", "", "GET", None),
-        ("", '{"a": 1}', "POST", {"a": 1}),
+        ("-X POST", '{"a": 1}', "POST", {"a": 1}),
         ("-X GET", '{"a": 1}', "GET", None),
         ("-X DELETE", "", "DELETE", None),
     ],
@@ -319,6 +319,10 @@ async def test_operator_api_passes_on_method_query_headers_and_body(
         ("-X PUT /v1/slow", 3, 1),
         ("v1/x", 1, 0),
         ("-H x /v1/x", 1, 0),
+        ("-namespace staging /v1/x?namespace=prod", 1, 0),
+        ("-region a /v1/x?region=b", 1, 0),
+        ("-filter a /v1/x?filter=b", 1, 0),
+        ("-filter a /v1/none?filter=a", 1, 1),
     ],
 )
 async def test_operator_api_exits_non_zero_on_http_errors_and_invalid_arguments(
@@ -329,6 +333,15 @@ async def test_operator_api_exits_non_zero_on_http_errors_and_invalid_arguments(
     ran = await run(f"operator api {line}")
 
     assert (ran.code, ran.out, len(scripted.asked)) == (code, "", count)
+
+
+async def test_operator_api_takes_no_input_for_a_write_unless_told(scripted, run):
+    rest_of_a_loop = '{"Items": {"of": "another variable"}}\n'
+
+    ran = await run("operator api /v1/var/x", typed=rest_of_a_loop)
+
+    assert (ran.code, scripted.asked) == (1, [])
+    assert "-X GET" in ran.err
 
 
 async def test_operator_api_takes_the_token_to_no_other_server(scripted, run):
@@ -361,6 +374,6 @@ async def test_operator_api_refuses_an_oversized_body_without_sending_it(
 ):
     monkeypatch.setattr(requests, "BODY_BYTES_MAX", 3)
 
-    ran = await run("operator api /v1/var/x", typed="12345")
+    ran = await run("operator api -X PUT /v1/var/x", typed="12345")
 
     assert (ran.code, scripted.asked) == (1, [])

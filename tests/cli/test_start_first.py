@@ -121,15 +121,15 @@ async def test_start_first_sends_no_write_to_servers_that_lack_it(
 
 @pytest.mark.sweep
 @pytest.mark.parametrize(
-    ("answer", "warns"),
+    ("answer", "is_refused"),
     [
         (Answer({"stats": {"raft": {}}}), True),
         (Answer({"stats": {"raft": {"state_version": "12"}}}), False),
         (Answer("Permission denied", status=403), False),
     ],
 )
-async def test_job_run_warns_if_the_servers_ignore_start_first(
-    scripted, run, tmp_path, answer, warns
+async def test_job_run_sends_no_job_to_servers_that_ignore_start_first(
+    scripted, run, tmp_path, answer, is_refused
 ):
     path = tmp_path / "web.json"
     path.write_text(json.dumps({"Job": job_body("web", Meta={META_KEY: "true"})}))
@@ -138,4 +138,7 @@ async def test_job_run_warns_if_the_servers_ignore_start_first(
 
     ran = await run("job run -detach", str(path))
 
-    assert (ran.code, "cannot start replacements first" in ran.err) == (0, warns)
+    assert ("cannot start replacements first" in ran.err) == is_refused
+    assert (ran.code, len(scripted.queries("/v1/jobs"))) == (
+        (1, 0) if is_refused else (0, 1)
+    )

@@ -8,7 +8,7 @@ from msgspec.structs import astuple
 from nodestate.cli.flags import Flag, duration, free_text, repeated, switch
 from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.cli.terminal import NONE, columns, go_time, pairs, yes_no
-from nodestate.client import Client
+from nodestate.client import Client, Query
 from nodestate.client.acl import RoleSpec, Token, TokenSpec
 from nodestate.model.acl import CLIENT, ACLRole, JobACL, PolicyLink, RoleLink
 from nodestate.model.job import DEFAULT_NAMESPACE
@@ -283,6 +283,7 @@ async def _apply(session: Session, client: Client, name: str, path: str) -> None
     does="read",
     template=True,
     error_prefix="Error listing ACL policies",
+    lists="acl policy",
 )
 async def _list_policies(session: Session, client: Client) -> None:
     """List the policies that your token may see."""
@@ -330,6 +331,8 @@ async def _show_policy(session: Session, client: Client, name: str) -> None:
 )
 async def _delete_policy(session: Session, client: Client, name: str) -> None:
     """Delete a policy; tokens lose its rights at once."""
+    # Deleting a missing policy is no error to the servers, but reading it is.
+    await client.acl.policy(name, Query(consistent=True))
     await client.acl.delete_policy(name)
     session.console.output(f"Successfully deleted {name} policy!")
 
@@ -377,7 +380,11 @@ def _links(names: list[str]) -> list[PolicyLink]:
 
 
 @command(
-    "acl role list", does="read", template=True, error_prefix="Error listing ACL roles"
+    "acl role list",
+    does="read",
+    template=True,
+    error_prefix="Error listing ACL roles",
+    lists="acl role",
 )
 async def _list_roles(session: Session, client: Client) -> None:
     """List the roles that your token may see."""

@@ -9,7 +9,7 @@ from nodestate.cli.flags import free_text
 from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.cli.specifications import known_keys, read_block, read_specification
 from nodestate.cli.terminal import columns, pairs
-from nodestate.client import Client
+from nodestate.client import Client, Query
 from nodestate.errors import RequestError
 from nodestate.hcl.tree import Body
 from nodestate.model.namespace import NO_LIMITS, Namespace
@@ -122,5 +122,7 @@ async def _apply(session: Session, client: Client, name_or_path: str) -> None:
 )
 async def _delete(session: Session, client: Client, namespace: str) -> None:
     """Delete a namespace in which there are no live jobs."""
+    # Deleting a missing namespace is no error to the servers, but reading it is.
+    await client.namespaces.read(namespace, Query(consistent=True))
     await client.namespaces.delete(namespace)
     session.console.output(f'Successfully deleted namespace "{namespace}"!')

@@ -26,6 +26,7 @@ from nodestate.cli.terminal import columns, go_time, pairs
 from nodestate.client import Client, Query
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.encoding import encode_json
+from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 from nodestate.wire.variables import VariableShown
 
@@ -292,12 +293,31 @@ async def _list(session: Session, client: Client, prefix: str = "") -> None:
     )
 
 
+async def _require_variable(client: Client, path: str) -> None:
+    """Raise `CommandError` if the variable is missing; needs only the permission to delete it.
+
+    Deleting a missing variable is no error to the servers. With the index 0 it changes nothing, and
+    is a conflict only if the variable exists.
+    """
+    try:
+        await client.variables.delete(path, cas=0)
+    except ResponseError as error:
+        if error.status != 409:
+            raise
+        return
+    namespace = client.namespace or DEFAULT_NAMESPACE
+    raise CommandError(
+        f'Nothing was purged: namespace "{namespace}" has no variable "{path}"'
+    )
+
+
 @command("var purge", "nomad/jobs/web", does="destroy", flags=_CONDITION_FLAGS)
 async def _purge(session: Session, client: Client, path: str) -> None:
     """Delete a variable permanently."""
     cas, lock_id = session.args.check_index, _lock_id(session)
     try:
         with error_prefix("Error purging variable"):
+            await _require_variable(client, path)
             await client.variables.delete(path, cas=cas, lock_id=lock_id)
     except CommandError as error:
         if _refusal(error) == LOCKED:

@@ -39,6 +39,7 @@ from nodestate.local.keeper import ACL_VARIABLE, HTTP_VARIABLE, Guest, Keeper
 from nodestate.local.node import NAME, local_node
 from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
 from nodestate.local.simulated import simulated_nodes
+from nodestate.model.text import parse_bool
 from nodestate.texts import PIPE_READ_ONCE, is_pipe, read_text
 
 if TYPE_CHECKING:
@@ -129,10 +130,7 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
         flags = ("-docker", *flags) if args.docker else flags
         guests = chosen_guests(flags, node=args.node, nodes=args.nodes, demo=args.demo)
         # Servers would obey the variable anyway, but the guests can only work with a token.
-        if guests and session.environment.get(ACL_VARIABLE, "").lower() in (
-            "true",
-            "1",
-        ):
+        if guests and parse_bool(session.environment.get(ACL_VARIABLE, "").lower()):
             args.acl = True
         name = args.data_dir or stack.enter_context(
             tempfile.TemporaryDirectory(prefix="nodestate-up-")

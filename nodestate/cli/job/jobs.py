@@ -75,7 +75,7 @@ from nodestate.model.job_diff import (
     TaskDiff,
 )
 from nodestate.model.start_first import wish_of
-from nodestate.model.text import format_duration
+from nodestate.model.text import format_duration, quoted
 from nodestate.portable import writing_whole
 from nodestate.texts import FILE_BYTES_MAX
 from nodestate.wire.deployments import DeploymentProgress
@@ -182,15 +182,28 @@ def read_job(
     if session.args.var or session.args.var_file:
         raise _unusable(path, "-var and -var-file are for HCL, and this is JSON")
     if isinstance(sent, dict):
-        sent, *others = [sent[key] for key in sent if key.lower() == "job"] or [sent]
-        if others:
-            raise _unusable(path, "the key Job is given in two spellings")
+        sent = _unwrapped(path, sent)
     if not isinstance(sent, dict):
         raise _unusable(path, "a job is a JSON object, alone or as the key Job of one")
     job_id = read_keys(sent).job.get("ID")
     if not isinstance(job_id, str) or not job_id:
         raise _unusable(path, "the job has no ID")
     return {**sent, "ID": sent.get("ID") or job_id}, None
+
+
+def _unwrapped(path: str, sent: dict[str, Any]) -> object:
+    """Return the value of the key `Job`, or `sent` itself if it has no such key."""
+    keys = [key for key in sent if key.lower() == "job"]
+    if not keys:
+        return sent
+    if len(keys) > 1:
+        raise _unusable(path, "the key Job is given in two spellings")
+    # The API's request has such keys as `Namespace` and `EnforceIndex`, but only the job is sent.
+    for key, value in sent.items():
+        if value and key not in keys:
+            reason = f"{quoted(key)} beside Job would have no effect: remove it, or give a flag"
+            raise _unusable(path, reason)
+    return sent[keys[0]]
 
 
 def _is_hcl(path: str, text: str) -> bool:
@@ -207,15 +220,17 @@ def _is_hcl(path: str, text: str) -> bool:
     return bool(word) or path.endswith(HCL_SUFFIXES)
 
 
-def client_for(session: Session, job: Mapping[str, Any]) -> Client:
-    """Return a client for the namespace and region that the job names, if any."""
+def _session_for(session: Session, job: Mapping[str, Any]) -> Session:
+    """Return a session for the namespace and region that the job names, if any."""
     job = read_keys(job).job
     named = {
         name.lower(): job[name]
         for name in ("Namespace", "Region")
         if isinstance(job.get(name), str) and job[name]
     }
-    return session.with_args(**named).client()
+    for flag, value in named.items():
+        session.refuse_contradiction(flag, value, "the file")
+    return session.with_args(**named)
 
 
 def _unusable(path: str, reason: str) -> CommandError:
@@ -254,6 +269,7 @@ async def _run(session: Session, path: _JobFile) -> int:
     check_wait(session)
     args, console = session.args, session.console
     job, submission = read_job(session, path)
+    session = _session_for(session, job)
     if args.output:
         console.output(as_json(encode_json({"Job": job})))
         return 0
@@ -262,11 +278,13 @@ async def _run(session: Session, path: _JobFile) -> int:
     if submission and len(encode_json([job, submission])) > _SENT_BYTES_MAX:
         console.error("Warning: the file is too large to be kept beside the job")
         submission = None
-    async with client_for(session, job) as client:
+    async with session.client() as client:
+        if await _would_stop_first(client, job):
+            raise CommandError(
+                "Error submitting job: these servers cannot start replacements first"
+            )
         with error_prefix("Error submitting job"):
             written = await _register(client, job, submission, args)
-        if await _would_stop_first(client, job):
-            console.error("Warning: these servers cannot start replacements first")
         if session.wrote_json(written):
             return 0
         if written.warnings:
@@ -719,7 +737,7 @@ async def _plan(session: Session, *paths: _JobFile) -> int:
         (path,) = paths
         job, _ = read_job(session, path)
         stored = as_stored(job)
-        async with client_for(session, job) as client:
+        async with _session_for(session, job).client() as client:
             with error_prefix("Error during plan"):
                 plan = await client.jobs.plan(str(job["ID"]), job)
             failures = await failure_report(
@@ -771,7 +789,10 @@ def _plan_lines(
     if plan.warnings:
         yield f"\nJob Warnings:\n{plan.warnings}"
     yield f"\nJob Modify Index: {plan.job_modify_index}"
-    again = [f"-var={name}={value}" for name, value in session.args.var]
+    # Without these flags, the command would submit the job elsewhere.
+    place = {one: vars(session.args)[one] for one in ("address", "region", "namespace")}
+    again = [f"-{flag}={value}" for flag, value in place.items() if value]
+    again += [f"-var={name}={value}" for name, value in session.args.var]
     again += [f"-var-file={one}" for one in session.args.var_file]
     again += ["-hcl2-strict=false"] if session.args.hcl2_strict is False else []
     arguments = shlex.join([*again, path])

@@ -183,7 +183,7 @@ async def _fetch_authority(session: Session, fingerprint: str) -> str:
 def _with(session: Session, **flags: object) -> Session:
     """Return a copy of the session with these flags set, and their environment variables removed.
 
-    Otherwise a flag that is set to an empty value would fall back to its variable.
+    Otherwise a switch that is turned off would fall back to its variable.
     """
     dropped = {
         f"{prefix}_{CLIENT_VARIABLES[flag]}"
