@@ -9,6 +9,7 @@ import pytest
 from nodestate.agents.host import disk_pages
 from nodestate.agents.host.disk_pages import DiskReader, DiskWriter, Page, Piece
 from nodestate.agents.host.folders import LocalFolders
+from tests.agents.assigned import ALLOCATION_ID
 from tests.agents.mounting import mount  # noqa: F401  a fixture
 
 TASKS = ["web"]
@@ -151,6 +152,27 @@ async def test_an_unfinished_copy_is_no_disk_and_goes_with_its_allocation(old):
     assert not old.with_name("new").exists()
     await folders.close("new")
     assert not old.with_name("new.new").exists()
+
+
+async def test_what_a_crash_leaves_of_a_removed_disk_is_no_disk(old, monkeypatch):
+    def crash_within(path):
+        if (file := path / "web/local/file").exists():
+            file.unlink()
+            raise InterruptedError
+
+    old = old.rename(old.with_name(ALLOCATION_ID))
+    with monkeypatch.context() as patch:
+        patch.setattr("nodestate.agents.host.folders.remove_tree", crash_within)
+        with pytest.raises(InterruptedError):
+            await LocalFolders(old.parent).remove(ALLOCATION_ID)
+
+    with pytest.raises(OSError, match="has been removed"):
+        copy(old)
+    restarted = LocalFolders(old.parent)
+    assert restarted.ids() == [ALLOCATION_ID]
+    assert await restarted.is_worth_removing(ALLOCATION_ID)
+    await restarted.remove(ALLOCATION_ID)
+    assert not list(old.parent.iterdir())
 
 
 def test_a_new_copy_keeps_nothing_of_an_unfinished_one(old):

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.agents.host import mounts
+from nodestate.agents.host.disk_pages import partial_directory
 from nodestate.agents.host.files import AllocationFiles
 from nodestate.agents.host.folders import LocalFolders
 from nodestate.agents.host.launch import Payload
@@ -167,7 +168,7 @@ def test_a_deep_tree_takes_few_descriptors(root):
 def test_removal_does_not_follow_a_directory_that_is_moved_out(root, monkeypatch):
     def move_and_unlink(name, **more):
         if name == "file":
-            (root / "web/local/d").rename(root.parent / "d")
+            (partial_directory(root) / "web/local/d").rename(root.parent / "d")
         unlink(name, **more)
 
     unlink = os.unlink

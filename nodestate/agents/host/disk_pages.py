@@ -32,6 +32,7 @@ PAGE_BYTES: Final = 512 << 10
 ENTRY_BYTES: Final = 2048
 """What an entry counts besides its path and content. This bounds the files that a page syncs."""
 DEPTH_MAX: Final = 256
+PARTIAL: Final = ".new"
 
 _CHANGED: Final = "the data has changed during the copy"
 _PRIVATE: Final = Access(0o700)
@@ -75,8 +76,9 @@ def disk_folders(tasks: Sequence[str]) -> list[Parts]:
     return [(SHARED, "data"), *((one, "local") for one in tasks)]
 
 
-def unfinished_copy(allocation: Path) -> Path:
-    return allocation.with_suffix(".new")
+def partial_directory(allocation: Path) -> Path:
+    """Return the name that an allocation's directory has while it is being copied or removed."""
+    return allocation.with_suffix(PARTIAL)
 
 
 class _Found(NamedTuple):
@@ -251,7 +253,7 @@ class DiskWriter:
         self.left_out_count = 0
         self.first_left_out = ""
         self._allocation = allocation
-        self._tree = Tree(unfinished_copy(allocation))
+        self._tree = Tree(partial_directory(allocation))
         self._folders = disk_folders(tasks)
         self._checksum = 0
 

@@ -20,7 +20,7 @@ from weakref import WeakValueDictionary
 import structlog
 
 from nodestate.agents.host.directory import make_passable
-from nodestate.agents.host.disk_pages import disk_folders, unfinished_copy
+from nodestate.agents.host.disk_pages import PARTIAL, disk_folders, partial_directory
 from nodestate.agents.host.launch import Payload
 from nodestate.agents.host.mounts import mount_memory, mount_table, unmount
 from nodestate.agents.host.supervisor import Launch
@@ -63,7 +63,7 @@ class LocalFolders:
         self._making = WeakValueDictionary[Path, asyncio.Lock]()
 
     def ids(self) -> list[str]:
-        names = (one.name for one in self.root.iterdir())
+        names = {one.name.removesuffix(PARTIAL) for one in self.root.iterdir()}
         return sorted(filter(_ALLOCATION_ID.fullmatch, names))
 
     def is_short_of_room(self, needed_mb: int = 0, /) -> bool:
@@ -79,6 +79,8 @@ class LocalFolders:
         def has_many_entries() -> bool:
             return next(entries) > SMALL_SHARE_MAX * (disk.f_files or math.inf)
 
+        if await READERS.run(os.path.lexists, partial_directory(self.root / id_)):
+            return True
         if id_ not in self._small:
             disk = await READERS.run(os.statvfs, self.root)
             entries = count()
@@ -152,12 +154,24 @@ class LocalFolders:
 
     async def close(self, id_: str) -> None:
         await WRITERS.run(unmount_secrets, self.root / id_)
-        await WRITERS.run(remove_tree, unfinished_copy(self.root / id_))
+        await WRITERS.run(remove_tree, partial_directory(self.root / id_))
 
     async def remove(self, id_: str) -> None:
         self._small.discard(id_)
         await self.close(id_)
-        await WRITERS.run(remove_tree, self.root / id_)
+        await WRITERS.run(_remove_directory, self.root / id_)
+
+
+def _remove_directory(allocation: Path) -> None:
+    """Rename a directory before removing it: what a crash leaves must not pass for a whole disk.
+
+    A directory with somebody's mount in it keeps its name, since the mount is undone by its path.
+    """
+    inside = f"{os.path.realpath(allocation)}/"
+    if not any(one.path.startswith(inside) for one in mount_table().values()):
+        with suppress(OSError):  # it is gone, or the disk is too full even for a name
+            allocation = allocation.rename(partial_directory(allocation))
+    remove_tree(allocation)
 
 
 def unmount_secrets(below: Path) -> None:
