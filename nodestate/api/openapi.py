@@ -132,7 +132,9 @@ class JsonSchemas:
         return name
 
     def _object(self, cls: type[msgspec.Struct]) -> Schema:
-        fields = msgspec.structs.fields(cls)
+        fields = [
+            one for one in msgspec.structs.fields(cls) if (cls, one.name) not in _HIDDEN
+        ]
         texts = field_texts(cls)
         schema: Schema = {
             "type": "object",
@@ -188,6 +190,8 @@ def _may_be_absent(kind: object) -> bool:
     )
 
 
+_HIDDEN: Final = frozenset({(Job, "strict")})
+"""The stored fields that no answer shows, and that no request sets."""
 _SCHEMA_NAMES: Final = {
     FullNode: "Node",
     TaskStateShown: "TaskState",

@@ -118,6 +118,11 @@ def mistake_faults(job: Job) -> Iterator[str]:
         of_group += _undeclared_secrets(
             group.tasks, job.meta, group.meta, group.services
         )
+        if group.ephemeral_disk.migrate and wish_of(job, group):
+            of_group.append(
+                "start_first contradicts ephemeral_disk.migrate: a copy that starts first "
+                "has an empty disk"
+            )
         # A group inherits the job's update block, and a task the group's restart block.
         for fault in dict.fromkeys(of_group):
             if fault not in of_job:

@@ -5,6 +5,7 @@ warned of here. They get only a warning, in Nomad's words where Nomad has a mess
 work waits or is ranked differently, but runs on no node that the job rules out.
 """
 
+import re
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
@@ -102,6 +103,8 @@ _NOT_IN_NOMAD: Final = LATER_FEATURES | {SELINUX_LABEL}
 
 _MET_IF_UNSET: Final = ("!=", "not", "is_not_set")
 """The operators with which a misspelt attribute rules out no node."""
+_BARE_ATTRIBUTE: Final = re.compile(r"[${]?(attr|meta|node|device)\.")
+"""Matches the name of an attribute that lacks its `${`."""
 
 _Rule = Constraint | Affinity | Spread
 
@@ -173,13 +176,13 @@ def placement_warnings(job: Job) -> Iterator[str]:
 def placement_faults(job: Job) -> Iterator[str]:
     """Yield a fault for each rule without which the job would run where it says not to."""
     for place, rule, is_of_device in islice(_rules(job), CONDITIONS_MAX):
-        if not isinstance(rule, Constraint) or is_of_device:
+        if not isinstance(rule, Constraint):
             continue
         # Nomad's command line makes this of `attribute` and `value` beside `distinct_hosts`.
         if rule.operand == DISTINCT_HOSTS and rule.l_target:
             yield f"{place}: distinct_hosts compares no attribute: give each its own block"
         if rule.operand in _MET_IF_UNSET:
-            faults = _target_faults(rule.l_target, rule.r_target)
+            faults = _unknown_targets(rule, is_of_device=is_of_device)
             yield from (f"{place}: {fault}" for fault in faults)
     is_shared = job.type.runs_on_every_node and len(job.task_groups) > 1
     if is_shared and asks_distinct_hosts(job.constraints):
@@ -187,8 +190,11 @@ def placement_faults(job: Job) -> Iterator[str]:
     for group in job.task_groups:
         owner = f"Group {_quoted(group.name)}"
         of_tasks = [task.resources.networks or [] for task in group.tasks]
-        if any(len(networks) > 1 for networks in (group.networks or [], *of_tasks)):
+        of_all = [group.networks or [], *of_tasks]
+        if any(len(networks) > 1 for networks in of_all):
             yield f"{owner}: a group or task has only one network: merge the blocks"
+        if any(one.device or one.cidr or one.ip for each in of_all for one in each):
+            yield f"{owner}: a network's Device, CIDR and IP bind no port: choose with host_network"
         ports = (port for each in of_tasks for one in each for port in one.ports)
         if any(port.host_network != DEFAULT_NETWORK for port in ports):
             yield f"{owner}: only the ports of the group's network can choose a host network"
@@ -228,14 +234,22 @@ def _device_faults(requests: Iterable[DeviceRequest]) -> Iterator[str]:
             yield f"device {_quoted(request.name)} has a count below 1, so it is never placed"
 
 
-def _condition_faults(
+def _unknown_targets(
     rule: Constraint | Affinity, *, is_of_device: bool
 ) -> Iterator[str]:
+    if _BARE_ATTRIBUTE.match(rule.l_target):
+        yield f"{_quoted(rule.l_target)} is only a text: write it as ${{...}}"
     if not is_of_device:
         yield from _target_faults(rule.l_target, rule.r_target)
     for target in (rule.l_target, rule.r_target) if is_of_device else ():
         if is_interpolated(target) and not is_device_target(target):
             yield f"{_quoted(target)} is unknown: no device has it"
+
+
+def _condition_faults(
+    rule: Constraint | Affinity, *, is_of_device: bool
+) -> Iterator[str]:
+    yield from _unknown_targets(rule, is_of_device=is_of_device)
     if rule.operand in ("is_set", "is_not_set") and rule.r_target:
         yield f'Operator "{rule.operand}" does not support an RTarget'
     is_known = rule.operand in OPERANDS - {DISTINCT_HOSTS, DISTINCT_PROPERTY}
@@ -287,11 +301,7 @@ def _spread_faults(spread: Spread) -> Iterator[str]:
 
 
 def _network_faults(group: TaskGroup) -> Iterator[str]:
-    of_tasks = [task.resources.networks or [] for task in group.tasks]
-    of_group = group.networks or []
-    if any(x.device or x.cidr or x.ip for each in (of_group, *of_tasks) for x in each):
-        yield "a network's Device, CIDR and IP are ignored: choose with host_network"
-    for network in of_group[:1]:
+    for network in (group.networks or [])[:1]:
         yield from _target_faults(*(port.host_network for port in network.ports))
 
 

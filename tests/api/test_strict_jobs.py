@@ -9,7 +9,7 @@ from nodestate.model.command import RegisterJob
 from nodestate.model.job import Disconnect
 from nodestate.model.versions import STRICT_JOBS_VERSION, without_newer_fields
 from tests.api.working import add_namespaces, add_node, placed, schedule, submit
-from tests.build import group_body, job_body
+from tests.build import group_body, job_body, set_version
 
 OWN = {
     "nomad.version": "1.6.3+nodestate",
@@ -168,6 +168,20 @@ async def test_servers_of_the_previous_release_are_sent_no_strict_job(api):
     assert (job.strict, older) == (True, replace(job, strict=UNSET))
 
 
+async def test_during_an_upgrade_a_job_is_told_which_secret_it_gets(api):
+    add_namespaces(api, "staging")
+    set_version(api.replica.state(), STRICT_JOBS_VERSION - 1)
+
+    task = {"Secrets": [SECRET]}
+    answer = await submit(api, Namespace="staging", TaskGroups=groups(task))
+
+    assert 'from the namespace "default"' in answer.json["Warnings"]
+
+
+async def test_the_schema_does_not_list_the_hidden_field(api):
+    assert '"Strict"' not in (await api.get("/v1/openapi.json")).text
+
+
 async def test_logs_that_are_not_enabled_are_disabled(api):
     logs = {"Enabled": False, "Disabled": False}
 
@@ -200,6 +214,11 @@ def rule(attribute, operator, value):
         ({}, {"Constraint": rule("${meta.a}", "=", "b")}, "did you mean Constraints"),
         ({}, {"Constraints": rule("${meta.a}", "distinct_hosts", "true")}, "own block"),
         ({}, {"Constraints": rule("${node.clas}", "!=", "db")}, "no node has it"),
+        ({}, {"Constraints": rule("node.class", "!=", "db")}, "write it as ${"),
+        ({}, {"Constraints": rule("$meta.role", "not", "db")}, "write it as ${"),
+        ({"Resources": {"Devices": [{"Name": "gpu", "Constraints": rule("${device.modl}", "!=", "a")}]}}, {}, "no device has it"),
+        ({}, {"Networks": [{"IP": "127.0.0.1"}]}, "choose with host_network"),
+        ({}, {"EphemeralDisk": {"Migrate": True}, "Migrate": {"StartFirst": True}}, "empty disk"),
         ({}, {"count": 2}, "two spellings"),
         ({}, {"PreventRescheduleOnLost": True, "Disconnect": {"Replace": True}}, "contradicts"),
         ({}, {"PreventRescheduleOnLost": "yes"}, "true or false"),

@@ -113,6 +113,7 @@ def warnings(sent):
     return set(read_submission(sent).warnings.split("\n* ")[1:])
 
 
+REFUSED = ("MountOptions", "Device", "CIDR", "IP")
 IN_THE_HEADER = {"ConsulToken", "VaultToken"}
 """`tests/api` shows their warning, which the API adds."""
 
@@ -120,7 +121,7 @@ IN_THE_HEADER = {"ConsulToken", "VaultToken"}
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "name"),
-    [x for x in keys("harmless") if x[1] not in {*IN_THE_HEADER, "MountOptions"}],
+    [x for x in keys("harmless") if x[1] not in {*IN_THE_HEADER, *REFUSED}],
     ids=ids,
 )
 def test_a_harmless_key_gets_a_warning(kind, name):
