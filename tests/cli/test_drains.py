@@ -309,6 +309,21 @@ async def test_drain_monitor_after_a_complete_drain_looks_at_the_work_that_is_le
     assert (ran.code, len(served.queries(f"{NODE}/allocations"))) == (code, reads)
 
 
+@pytest.mark.parametrize(("ignores_system", "reads"), [(True, 1), (False, 2)])
+async def test_drain_monitor_awaits_system_jobs_only_if_the_drain_stops_them(
+    served, run, ignores_system, reads
+):
+    draining = node(DrainStrategy={"IgnoreSystemJobs": ignores_system})
+    drained = node(LastDrain={"Status": "complete"}, SchedulingEligibility="ineligible")
+    left = allocation(DesiredStatus="run", Job={"Type": "system", "Version": 0})
+    served.on(NODE, Answer(draining), Answer(drained, index=43))
+    served.on(f"{NODE}/allocations", Answer([left]), Answer([], index=43))
+
+    ran = await run("node drain -monitor", NODE_ID)
+
+    assert (ran.code, len(served.queries(f"{NODE}/allocations"))) == (0, reads)
+
+
 async def test_drain_monitor_does_not_believe_a_replica_that_lacks_the_drain(
     served, run
 ):

@@ -139,6 +139,14 @@ async def test_a_name_wins_over_the_id_of_an_ordinary_node(api, run, words):
     assert DB1 in (await run(f"{words} -json db1")).out
 
 
+async def test_a_drains_plan_takes_a_short_id_prefix_even_with_yes(api, run):
+    await add(api, MAIL, "mail", is_external=False)
+
+    ran = await run("node drain -enable -plan -yes db1")
+
+    assert (ran.code, MAIL in ran.out) == (0, True)
+
+
 @pytest.mark.parametrize("words", ["node purge", "node drain -enable -detach"])
 @pytest.mark.parametrize(("typed", "code"), [("y\n", 0), ("n\n", 1), ("", 1)])
 async def test_a_short_id_prefix_needs_an_answered_question(
