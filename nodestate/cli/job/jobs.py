@@ -55,7 +55,6 @@ from nodestate.cli.session import (
     command,
     error_prefix,
 )
-from nodestate.cli.specifications import read_json
 from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
@@ -172,6 +171,8 @@ def read_job(
 
     The submission is the source and variables of a file in HCL. For JSON it is `None`.
     """
+    from nodestate.cli.specifications import read_json  # noqa: PLC0415  few job commands need it
+
     with error_prefix(_READING):
         text = session.read_text(path)
         if _is_hcl(path, text):
