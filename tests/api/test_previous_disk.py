@@ -54,17 +54,18 @@ async def ask(api, node_id, for_node_id=""):
 
 
 class Agents:
-    """Stands in for the router: answers with a page, or raises `error`."""
+    """Stands in for the router: answers with `reply`, or raises `error`."""
 
     def __init__(self, error=None):
         self.error = error
+        self.reply = {"Page": "AAAA"}
         self.asked = []
 
     async def call(self, key, method, body):
         self.asked.append((key, body["AllocIDs"]))
         if self.error:
             raise self.error
-        return {"Page": "AAAA"}
+        return self.reply
 
 
 @pytest.fixture
@@ -141,3 +142,38 @@ async def test_a_silent_node_is_waited_for_unless_the_work_was_lost(
 
     assert answer["Fault"].endswith("the node does not answer")
     assert answer["MayPass"] is not is_lost
+
+
+async def test_an_unknown_allocation_gets_no_disk(api, agents):
+    await run_and_move(api)
+
+    body = {"SecretID": SECRET, "AllocID": THIRD_ID}
+    answer = await api.put(f"/v1/node/{OTHER_ID}/previous-disk", body)
+
+    assert (answer.status, agents.asked) == (404, [])
+
+
+async def test_a_first_allocation_and_a_purged_node_are_not_waited_for(api, agents):
+    await add_node(api, Attributes=COPYING)
+    group = group_body(Count=1, EphemeralDisk={"Migrate": True})
+    await submit(api, TaskGroups=[group])
+    schedule(api)
+    first = (await ask(api, NODE_ID)).json
+    await move(api, NODE_ID, OTHER_ID, STARTED)
+    await api.put(f"/v1/node/{NODE_ID}/purge")
+
+    second = (await ask(api, OTHER_ID)).json
+
+    assert first["Fault"] == "no earlier allocation is known to have run"
+    assert second["Fault"].endswith("the node is gone")
+    assert (first["MayPass"], second["MayPass"], agents.asked) == (False, False, [])
+
+
+async def test_the_old_agents_fault_names_its_allocation(api, agents):
+    agents.reply = {"Fault": "it has not stopped", "MayPass": True}
+    await run_and_move(api)
+
+    answer = (await ask(api, OTHER_ID)).json
+
+    assert allocation_on(api, NODE_ID).id[:8] in answer["Fault"]
+    assert answer["MayPass"]

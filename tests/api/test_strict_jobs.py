@@ -159,6 +159,33 @@ async def test_an_old_version_keeps_its_secrets_until_the_job_is_changed(api):
     assert len(placed(api)) == 2, "the task is started again, with the other secret"
 
 
+async def test_doctor_names_no_old_version_that_runs_as_written(api):
+    await add_node(api)  # simulated, so no agent skips the check
+    services = [{"Name": "web", "PortLabel": "80", "Checks": [CHECK]}]
+    store_old(api, TaskGroups=groups({"Secrets": [SECRET]}, Services=services))
+
+    assert placed(api)
+    assert not await named_by_doctor(api)
+
+
+async def test_a_job_without_secrets_reaches_its_agent_in_any_namespace(api):
+    await add_agent(api)
+    await submit(api, Namespace="staging")
+    schedule(api)
+
+    (id_,) = api.replica.state().allocations
+
+    assert (await api.get(f"/v1/allocation/{id_}?namespace=staging")).status == 200
+
+
+async def test_an_affinity_that_names_no_attribute_gets_only_a_warning(api):
+    (affinity,) = rule("${node.clas}", "!=", "db")
+
+    answer = await submit(api, Affinities=[affinity | {"Weight": 50}])
+
+    assert "no node has it" in answer.json["Warnings"]
+
+
 async def test_servers_of_the_previous_release_are_sent_no_strict_job(api):
     await submit(api)
     job = stored(api)
