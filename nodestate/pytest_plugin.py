@@ -10,6 +10,7 @@ needs is imported only by the first test that wants a server. The run may use an
 so annotations that name pytest 7's classes are quoted.
 """
 
+import os
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final
@@ -23,8 +24,11 @@ if TYPE_CHECKING:
 
 MARKER: Final = "nodestate_from"
 _FIXTURES: Final = ("nodestate_server", "nodestate_cluster")
-_until_end: "dict[pytest.Item, ExitStack]" = {}
-"""For each running test, what is undone after the teardown of its last fixture."""
+_running: "dict[pytest.Item, tuple[ExitStack, dict[str, str]]]" = {}
+"""For each running test: what is undone after its last fixture, and the environment before it."""
+_undo_nowhere: "dict[pytest.Config, Callable[[], None]]" = {}
+"""For each run, what follows every test. A fixture of wider scope may have saved the environment of
+an earlier test, and brings that back when it ends, as `mock.patch.dict(os.environ)` does."""
 
 
 def pytest_configure(config: "pytest.Config") -> None:
@@ -42,16 +46,17 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
     not find the user's own cluster.
     """
     with ExitStack() as stack:
-        _until_end[item] = stack
-        stack.callback(_until_end.pop, item)
+        _running[item] = stack, os.environ.copy()
+        stack.callback(_running.pop, item)
         names = getattr(item, "fixturenames", ())
         if "_nodestate_environment" in names:
             from nodestate import tool_environment  # noqa: PLC0415  see above
 
             stack.enter_context(tool_environment.bypassing_proxies())
             if any(one in names for one in _FIXTURES):
-                nowhere = [tool_environment.NOWHERE]
-                stack.enter_context(tool_environment.leading_to(nowhere))
+                _undo_nowhere[item.config] = tool_environment.lead_nowhere()
+        if undo := _undo_nowhere.get(item.config):
+            stack.callback(undo)
         yield
 
 
@@ -93,7 +98,8 @@ def _for_one_test(
     else:
         shared = clusters.with_snapshot(fixture, request.path.parent / marker.args[0])
     cluster = shared.take()
-    _until_end[request.node].enter_context(leading_to(cluster.urls, cluster.token))
+    until_end, shell = _running[request.node]
+    until_end.enter_context(leading_to(cluster.urls, cluster.token, shell))
     yield cluster
     if marker is None:
         shared.tidy()

@@ -5,15 +5,14 @@ This module is outside `testing`, because the pytest plugin loads it on Windows 
 
 import os
 import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
 
 from nodestate.texts import TEST_FOLDER_VARIABLE
 
-NOWHERE: Final = "http://127.0.0.1:0"
+_NOWHERE: Final = "http://127.0.0.1:0"
 """An address at which no server can listen."""
-
 _HOST: Final = "127.0.0.1"
 _OF_ONE_CLUSTER: Final = (
     "TOKEN", "REGION", "NAMESPACE", "CACERT", "CAPATH", "CLIENT_CERT", "CLIENT_KEY",
@@ -31,13 +30,26 @@ def cluster_variables(urls: Sequence[str], token: str = "") -> dict[str, str]:
     return addresses | ({"NOMAD_TOKEN": token} if token else {})
 
 
+def lead_nowhere() -> Callable[[], None]:
+    """Let this process find no cluster; return a function that undoes that, as often as needed."""
+    return _replace({**cluster_variables([_NOWHERE]), TEST_FOLDER_VARIABLE: os.devnull})
+
+
 @contextmanager
-def leading_to(urls: Sequence[str], token: str = "") -> Iterator[None]:
-    """In the block, let this process and its children find only the cluster at `urls`."""
-    # Within a test's environment, a token or a namespace is the test's own.
-    is_of_test = TEST_FOLDER_VARIABLE in os.environ
+def leading_to(
+    urls: Sequence[str], token: str = "", shell: Mapping[str, str] | None = None
+) -> Iterator[None]:
+    """In the block, let this process and its children find only the cluster at `urls`.
+
+    `shell` is the environment before the test. A token or a namespace that differs from it is the
+    test's own, and stays.
+    """
+    if shell is None:
+        shell = {} if TEST_FOLDER_VARIABLE in os.environ else os.environ
     dropped = dict.fromkeys(
-        () if is_of_test else OF_ANOTHER_CLUSTER & os.environ.keys()
+        name
+        for name in OF_ANOTHER_CLUSTER & shell.keys()
+        if os.environ.get(name) == shell[name]
     )
     with (
         tempfile.TemporaryDirectory(prefix="nodestate-test-") as folder,
@@ -66,17 +78,26 @@ def bypassing_proxies() -> Iterator[None]:
 
 @contextmanager
 def _setting(during: Mapping[str, str | None]) -> Iterator[None]:
-    """Set variables for the length of the block; `None` removes one."""
-    before = {name: os.environ.get(name) for name in during}
-    for name, value in during.items():
-        _set(name, value)
+    undo = _replace(during)
     try:
         yield
     finally:
+        undo()
+
+
+def _replace(during: Mapping[str, str | None]) -> Callable[[], None]:
+    """Set variables, and return a function that undoes that; `None` removes a variable."""
+    before = {name: os.environ.get(name) for name in during}
+    for name, value in during.items():
+        _set(name, value)
+
+    def undo() -> None:
         for name, value in before.items():
             # Otherwise a fixture of wider scope has set it, for later tests too.
             if os.environ.get(name) == during[name]:
                 _set(name, value)
+
+    return undo
 
 
 def _set(name: str, value: str | None) -> None:

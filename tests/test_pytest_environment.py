@@ -181,6 +181,40 @@ def test_a_test_with_a_fixture_reaches_only_the_fixtures_servers(pytester):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("shell")
+def test_a_wider_fixture_carries_none_of_our_variables_to_other_tests(pytester):
+    tests = """
+        import os, pytest
+        from unittest import mock
+
+        def variables():
+            names = [one for one in os.environ if one.startswith(("NOMAD", "NODESTATE"))]
+            return {name: os.environ[name] for name in names}
+
+        SHELL = variables()
+
+        @pytest.fixture(scope="class", autouse=True)
+        def without_token():
+            with mock.patch.dict(os.environ):
+                os.environ.pop("NOMAD_TOKEN", None)
+                yield
+
+        class TestEndsWithOurs:
+            def test_ours(self, nodestate_server): pass
+
+        class TestEndsWithAnother:
+            def test_ours(self, nodestate_server): pass
+            def test_other(self):
+                assert SHELL.keys() ^ variables().keys() == {"NOMAD_TOKEN"}
+
+        def test_later():
+            assert {**variables(), "NOMAD_TOKEN": "secret"} == SHELL
+    """
+
+    run(pytester, tests).assert_outcomes(passed=4)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("shell")
 @pytest.mark.parametrize("virtual_time", [False, True])
 def test_a_test_with_fault_schedules_reaches_only_its_own_servers(virtual_time):
     @given_faults(servers=1, replay=[], virtual_time=virtual_time)
