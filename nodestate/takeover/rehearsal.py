@@ -26,7 +26,7 @@ from nodestate.model.acl import (
     secret_digest,
     token_hash,
 )
-from nodestate.model.node import ADOPTED
+from nodestate.model.node import ADOPTED, compute_class
 from nodestate.model.secrets import holds_secrets
 from nodestate.model.text import Timestamp
 from nodestate.resolving import ResolvingLoop
@@ -146,6 +146,9 @@ def reserve_addresses(state: State) -> None:
                 address = reserved(record.address or record.name)
                 # The name is kept, since it must stay unique.
                 written = replace(written, name=record.name, address=address)
+            if table is State.nodes:
+                # An attribute with an address may count for the class.
+                written = replace(written, computed_class=compute_class(written))
             state.put_at(table, key, written)
 
 

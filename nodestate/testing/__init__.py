@@ -96,23 +96,19 @@ def running_cluster(
     *,
     settings: Mapping[str, Setting] | None = None,
     snapshot: Snapshot = None,
-    hides_addresses: bool = False,
     purged_nodes_rejoin: bool = True,
 ) -> "Iterator[Cluster]":
     """Run `count` servers, and yield their `Cluster`; they stop when the block or process ends.
 
     `settings` are those of a server's configuration file. `NODESTATE_*` variables of this process
     do not reach the servers. With a `snapshot` file of Nomad or nodestate, the servers begin with
-    its state, and simulated agents adopt its nodes; `hides_addresses` gives those nodes reserved IP
-    addresses. If `purged_nodes_rejoin` is false, simulated agents do not register a purged node
-    again.
+    its state, and simulated agents adopt its nodes, which get reserved IP addresses. If
+    `purged_nodes_rejoin` is false, simulated agents do not register a purged node again.
     """
     with tempfile.TemporaryDirectory(prefix="nodestate-") as name:
         directory = Path(name)
         quick = {**QUICK, **(settings or {})}
-        servers, rehearsal = lay_out_from(
-            snapshot, directory, count, quick, hides_addresses=hides_addresses
-        )
+        servers, rehearsal = lay_out_from(snapshot, directory, count, quick)
         processes = _processes_of(servers, settings or {})
         try:
             with without_fork:

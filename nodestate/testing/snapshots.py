@@ -20,8 +20,6 @@ def lay_out_from(
     count: int,
     settings: Mapping[str, Setting],
     ports: Sequence[int] = (),
-    *,
-    hides_addresses: bool = False,
 ) -> "tuple[list[ServerFiles], Rehearsal | None]":
     """Write the configuration of `count` servers, and return their files and the loaded snapshot.
 
@@ -40,8 +38,7 @@ def lay_out_from(
         rehearsal = rehearsals.read_rehearsal(Path(snapshot), has_acls=has_acls)
     except SnapshotError as error:
         raise SnapshotError(f"{snapshot}: {error}") from None
-    if hides_addresses:
-        rehearsals.reserve_addresses(rehearsal.imported.state)
+    rehearsals.reserve_addresses(rehearsal.imported.state)
     settings = {**rehearsal.settings, **settings}
     servers = lay_out(directory, count=count, settings=settings, ports=ports)
     rehearsal.seed(servers[0].config_path, servers[0].data_dir)

@@ -343,7 +343,6 @@ def running_testbed(
             SERVERS,
             settings=SETTINGS,
             snapshot=snapshot,
-            hides_addresses=True,
             purged_nodes_rejoin=False,
         ) as cluster,
     ):

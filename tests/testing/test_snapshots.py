@@ -72,6 +72,15 @@ def test_adopting_a_node_from_nomads_snapshot_changes_nothing_except_that_batch_
 
 
 @pytest.mark.slow
+def test_a_snapshots_nodes_have_addresses_that_lead_to_no_real_machine():
+    with simulated_cluster(1, snapshot=OF_NOMAD) as cluster:
+        nodes = cluster.client.nodes
+        attributes = [nodes.read(one.id).attributes for one in nodes.list()]
+
+    assert {one["unique.network.ip-address"][:7] for one in attributes} == {"198.19."}
+
+
+@pytest.mark.slow
 def test_a_snapshots_nodes_keep_their_status_and_a_drain_completes(ours):
     with simulated_cluster(1, snapshot=ours, settings=OVERDUE) as cluster:
         client = cluster.client
