@@ -97,8 +97,7 @@ def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
     line = 1
     try:
         for cells in reader:
-            later = lines[line : reader.line_num]
-            width = max((one.count(separator) + 1 for one in later), default=0)
+            width = _inner_width(cells, separator) if reader.line_num > line else 0
             yield Row(line, cells, inner_width=width)
             line = reader.line_num + 1
     except csv.Error as error:
@@ -106,6 +105,17 @@ def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
             f"line {line}: is not valid CSV ({error}): look for a quote that is not closed, "
             "or that has a space or text behind it"
         ) from None
+
+
+def _inner_width(cells: list[str], separator: str) -> int:
+    widths = []
+    for position, cell in enumerate(cells):
+        _, *later = re.split(r"[\r\n]", cell)
+        if later:
+            widths += [one.count(separator) + 1 for one in later]
+            # The cell's last line goes on with the rest of the row.
+            widths[-1] += len(cells) - position - 1
+    return max(widths, default=0)
 
 
 def without_empty(rows: Iterable[Row]) -> Iterator[Row]:

@@ -367,6 +367,8 @@ class _Table:
                     row,
                     f"an error value such as #REF! is left out, and {field} stays as it is",
                 )
+            elif field == ADDRESS and self._is_other_word(cell):
+                self._warn(row, f"a word is no address, so {field} stays as it is")
             elif field == ADDRESS:
                 fields[field] = self._address_in(row, cell)
             elif field not in {NAME, column.heading} and _URL_WITH_PASSWORD.search(
@@ -477,17 +479,19 @@ class _Table:
             return "it looks like a note: begin it with #, or fill another cell if it is a machine"
         return ""
 
+    def _is_other_word(self, cell: str) -> bool:
+        """Say whether a word such as `same` stands for an IP address, without denying one."""
+        text = from_cell(cell, ADDRESS)
+        if not (text and self._wants_ip) or NO_ADDRESS.fullmatch(trimmed(cell)):
+            return False
+        return not re.search(r"\d" if " " in text else r"^\d|[.:]", text)
+
     def _address_in(self, row: Row, cell: str) -> str | None:
         """Return the address in a cell, or `None`. The address is validated later."""
         text = from_cell(cell, ADDRESS)
         if text is None:
             return None
-        is_word = (
-            not re.search(r"\d", text)
-            if " " in text
-            else not re.search(r"^\d|[.:]", text)
-        )
-        if NO_ADDRESS.fullmatch(trimmed(cell)) or (self._wants_ip and is_word):
+        if NO_ADDRESS.fullmatch(trimmed(cell)):
             self._warn(row, "a word stands for the address, so the machine has none")
             return None
         if not re.search(r"[\s,;/\[]", text):

@@ -184,6 +184,28 @@ def test_remarks_list_the_columns_used_and_the_rows_and_columns_skipped():
     ]
 
 
+def test_only_a_word_that_means_no_address_clears_the_address():
+    listed = read_machines(b"Name,IP\na,dhcp\nb,same\nc,see above\n", {})
+
+    assert [one.fields for one in listed.machines] == [
+        {"Name": "a", "Address": None},
+        {"Name": "b"},
+        {"Name": "c"},
+    ]
+    assert listed.remarks[-1] == (
+        "Warning: lines 3, 4: a word is no address, so Address stays as it is"
+    )
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_separators_in_a_later_cell_do_not_make_a_note_look_like_rows(end):
+    text = 'Name,Note,Groups\na,"one\ntwo","web,db,eu"\n'.replace("\n", end)
+
+    [machine] = read_machines(text.encode(), {}).machines
+
+    assert (machine.error, machine.fields["Meta.note"]) == ("", "one\ntwo")
+
+
 def test_only_columns_of_secrets_are_left_out():
     secret = "passwd,iLO PW,apiKey,SNMP Community,ansible_ssh_pass,Contraseña,sshPass,dbpass,ILOPW"
     secret += ",enable,Clave,snmp_ro,SNMP RW,SNMPv3 Auth,Hasło,mdp"
