@@ -28,7 +28,11 @@ def is_stream(console: Console, name: str) -> bool:
 
     Such a file must not be emptied: the caller may have opened it with `>>`.
     """
-    return console.is_output(name) or bool(_DESCRIPTOR.fullmatch(name))
+    # Containers often link a file's name to a stream. `realpath` would go on to the opened file.
+    path = Path(name)
+    names = [path, path.parent / path.readlink()] if os.path.islink(path) else [path]  # noqa: PTH114  never raises
+    is_descriptor = any(_DESCRIPTOR.fullmatch(os.path.normpath(one)) for one in names)
+    return is_descriptor or console.is_output(name)
 
 
 @contextmanager

@@ -467,7 +467,7 @@ class Command:
         except TypeError:
             raise session.refuse(f"This command takes {self._takes()}") from None
         for place, value in zip(map(_place, self._arguments), given, strict=False):
-            refuse_dash(place, place, value)
+            refuse_dash(place.strip("[]"), place, value)
         if session.has_template:
             session.check_template()
         if inspect.iscoroutinefunction(self._function):

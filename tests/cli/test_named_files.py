@@ -105,9 +105,13 @@ async def test_a_stdout_that_has_content_is_refused_and_kept(save, line):
     assert (b"not empty" in ran.stderr, names()) == (True, ["out"])
 
 
-async def test_another_descriptor_that_has_content_is_refused_and_kept(serving, run):
+@pytest.mark.parametrize("name", ["/dev/fd/{}", "/dev//fd/{}", "link"])
+async def test_another_descriptor_that_has_content_is_refused_and_kept(
+    serving, run, name
+):
     with opened("log", "a+b", b"earlier") as log:
-        ran = await run("operator snapshot save", f"/dev/fd/{log.fileno()}")
+        Path("link").symlink_to(f"/dev/fd/{log.fileno()}")  # noqa: ASYNC240  nothing else runs
+        ran = await run("operator snapshot save", name.format(log.fileno()))
 
     with Path("log").open("rb") as log:  # noqa: ASYNC230  nothing else runs
         assert (ran.code, log.read()) == (1, b"earlier")
