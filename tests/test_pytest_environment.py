@@ -14,7 +14,7 @@ from nodestate.testing import (
     schedules,
     simulated_cluster,
 )
-from nodestate.tool_environment import bypassing_proxies
+from nodestate.tool_environment import bypassing_proxies, leading_to
 
 pytest_plugins = ["pytester"]
 
@@ -66,6 +66,16 @@ def test_a_no_proxy_value_set_during_a_test_is_kept_afterwards():
         os.environ["no_proxy"] = "a"
 
     assert tuple(map(os.getenv, NAMES)) == ("a", None)
+
+
+def test_a_cluster_within_a_test_keeps_the_tests_own_namespace(monkeypatch):
+    monkeypatch.setenv("NOMAD_NAMESPACE", "prod")
+
+    with leading_to(["http://127.0.0.1:1"]), monkeypatch.context() as own:
+        assert "NOMAD_NAMESPACE" not in os.environ
+        own.setenv("NOMAD_NAMESPACE", "shop")
+        with leading_to(["http://127.0.0.1:2"]):
+            assert os.environ["NOMAD_NAMESPACE"] == "shop"
 
 
 def test_fault_schedules_bypass_http_proxies(monkeypatch):

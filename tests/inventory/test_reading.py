@@ -206,6 +206,21 @@ def test_separators_in_a_later_cell_do_not_make_a_note_look_like_rows(end):
     assert (machine.error, machine.fields["Meta.note"]) == ("", "one\ntwo")
 
 
+def test_a_lone_text_below_an_empty_row_is_a_note():
+    listed = read_machines(b"Name,IP\nold box,\n,\nask Ann,\n", {})
+
+    assert [one.error[:20] for one in listed.machines] == ["", "it looks like a note"]
+
+
+def test_the_cells_of_all_rows_count_against_the_limit(monkeypatch):
+    monkeypatch.setattr("nodestate.inventory.sheets.CELLS_MAX", 4)
+    content = b"Name,IP\na,10.0.0.1\n"
+
+    assert len(read_machines(content, {}).machines) == 1
+    with pytest.raises(TextError, match="CELLS_MAX"):
+        read_machines(content + b"b,10.0.0.2\n", {})
+
+
 def test_only_columns_of_secrets_are_left_out():
     secret = "passwd,iLO PW,apiKey,SNMP Community,ansible_ssh_pass,Contraseña,sshPass,dbpass,ILOPW"
     secret += ",enable,Clave,snmp_ro,SNMP RW,SNMPv3 Auth,Hasło,mdp"
