@@ -149,8 +149,10 @@ class LocalFolders:
             await WRITERS.finish(_move, old, new, folder, name)
 
     def is_empty(self, id_: str) -> bool:
-        directory = self.root / id_
-        return not (directory.exists() and any(directory.iterdir()))
+        try:
+            return not any((self.root / id_).iterdir())
+        except FileNotFoundError:
+            return True
 
     async def close(self, id_: str) -> None:
         await WRITERS.run(unmount_secrets, self.root / id_)
