@@ -3,6 +3,7 @@ import { when } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../html.js";
 import { write } from "../live/api.js";
 import { redraw } from "../live/redraw.js";
+import { Checkbox } from "./parts.js";
 
 const REASON_CHARACTERS_MAX = 512;
 const TOAST_MS = 6000;
@@ -95,11 +96,24 @@ export function Actions({ actions, children, ...props }) {
 /**
  * `run(reason)` makes the change, and `done` is said afterwards. A reason is asked for
  * if there is a `reasonHint`. The focus starts in the first field, else on Cancel.
+ *
+ * `consent` is a text that sums up what the form says will happen. When it changes, the form
+ * cannot be submitted until the user ticks a box, which no double click does. It is null while
+ * the servers are asked about the user's own choices: the form waits, and needs no tick for
+ * their answer.
  */
-export function ActionForm({ submit, reasonHint, run, done, undo, onClose, children }) {
+export function ActionForm(props) {
+  const { submit, consent, reasonHint, run, done, undo, onClose, children } = props;
   const form = useRef();
   const [isBusy, setBusy] = useState(false);
   const [problem, setProblem] = useState("");
+  const agreed = useRef();
+  if (consent === null) agreed.current = null;
+  agreed.current ??= consent;
+  const [ticked, setTicked] = useState(null);
+  // While it is busy, the form's own writes change the state.
+  const hasChanged = !isBusy && consent !== agreed.current;
+  const isBlocked = isBusy || consent === null || (hasChanged && ticked !== consent);
   useLayoutEffect(() => {
     const field =
       form.current.querySelector("[data-first]") ??
@@ -109,7 +123,9 @@ export function ActionForm({ submit, reasonHint, run, done, undo, onClose, child
 
   async function onSubmit(event) {
     event.preventDefault();
-    if (isBusy) return;
+    if (isBlocked) return;
+    agreed.current = consent;
+    setTicked(null);
     setBusy(true);
     setProblem("");
     try {
@@ -134,12 +150,21 @@ export function ActionForm({ submit, reasonHint, run, done, undo, onClose, child
       />
     </label>
   `;
+  const renewal = html`
+    <p class="is-closed" role="alert">What will happen has changed. Read the form again.</p>
+    <${Checkbox}
+      label="I agree to what it says now"
+      checked=${ticked === consent}
+      onChange=${(isTicked) => setTicked(isTicked ? consent : null)}
+    />
+  `;
   return html`
     <form ref=${form} autocomplete="off" onSubmit=${onSubmit}>
       ${children} ${reasonHint && reasonField}
       ${problem && html`<p class="is-down" role="alert">${problem}</p>`}
+      ${hasChanged && renewal}
       <div class="buttons">
-        <button class="button main" aria-disabled=${isBusy}>
+        <button class="button main" aria-disabled=${isBlocked}>
           <span class="cut">${submit}</span>
         </button>
         <button
