@@ -97,7 +97,6 @@ def _completed(holder: Task | TaskGroup, blocks: Blocks, name: str) -> Opaque:
 
 def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
     """Return a block in Nomad's form, plus the keys of `written` that the block's record lacks."""
-    known = {name.lower() for name in block}
     shown = {
         name: None if value in ([], {}) and name != "Connect" else value
         for name, value in block.items()
@@ -105,12 +104,19 @@ def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
     }
     if "EmbeddedTmpl" in shown:
         shown["VaultGrace"] = 0
+    if script := shown.get("ChangeScript"):
+        script |= _unknown_keys(script, value_at(written, "ChangeScript"))
     if "Checks" in shown:
         del shown["CheckRestart"]  # each check has inherited it
         if shown["Checks"]:
             checks = value_at(written, "Checks")
             shown["Checks"] = [*map(_with_unknown_keys, shown["Checks"], checks)]
-    return shown | {
+    return shown | _unknown_keys(block, written)
+
+
+def _unknown_keys(block: Sent, written: Sent) -> Sent:
+    known = {name.lower() for name in block}
+    return {
         key: value
         for key, value in written.items()
         if value and key.lower() not in known
