@@ -157,7 +157,7 @@ async def test_a_short_id_prefix_needs_an_answered_question(
 
     ran = await run(f"{words} db1", typed=typed)
 
-    assert (ran.code, f'"{MAIL}" (mail)?' in ran.out) == (code, True)
+    assert (ran.code, f'"{MAIL}" (mail)' in ran.out) == (code, True)
     assert (dict(api.services.view.state().nodes) == before) == bool(code)
 
 

@@ -65,14 +65,35 @@ async def test_node_evaluate_lists_the_new_evaluations_or_says_there_are_none(
     )
 
 
-async def test_a_purge_asks_first(served, run):
+@pytest.mark.parametrize(
+    ("work", "words"),
+    [([], " and has no allocations"), (["a", "b"], ", and lose its 2 allocations")],
+)
+async def test_a_purge_asks_first_with_the_nodes_status_and_work(
+    served, run, work, words
+):
+    served.on(f"/v1/node/{NODE_ID}/drain", Answer({"Groups": [{"Next": work}]}))
+
     ran = await run("node purge f7476465", typed="n\n")
 
     assert ran.code == 1
     assert ran.out == (
-        f'Are you sure you want to purge node "{NODE_ID}" (web1)? [y/N] Canceling purge\n'
+        f'Are you sure you want to purge node "{NODE_ID}" (web1), which is ready{words}? '
+        "[y/N] Canceling purge\n"
     )
     assert served.bodies(PURGE) == []
+
+
+async def test_a_confirmed_purge_is_only_for_the_node_as_it_was_shown(served, run):
+    served.add_nodes(node() | {"ModifyIndex": 7})
+    served.on(f"/v1/node/{NODE_ID}/drain", Answer({"Groups": []}))
+    served.on(PURGE, Answer(node() | {"ModifyIndex": 8}, status=409))
+
+    ran = await run("node purge f7476465", typed="y\n")
+
+    assert [query["cas"] for query in served.queries(PURGE)] == ["7"]
+    assert ran.code == 1
+    assert "cas conflict" in ran.err
 
 
 @pytest.mark.parametrize("words", [["-yes", "f7476465"], [NODE_ID]])

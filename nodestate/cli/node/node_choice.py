@@ -1,6 +1,6 @@
 """The nodes that a command acts on: one, several, or those that match `-filter`."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Annotated, Final
 
 import msgspec
@@ -61,21 +61,33 @@ class NodeChoice(msgspec.Struct, frozen=True):
         """
         return len(self.names) == 1
 
-    def confirm(self, doing: str, cancelled: str) -> None:
-        """Ask the user to confirm, unless `-yes` is given or each node was named by its full id.
+    @property
+    def needs_confirmation(self) -> bool:
+        """Say whether to ask: not if `-yes` is given, or each node was named by its full id."""
+        typed = {searchable(name).lower() for name in self.names}
+        ids = {node.id.lower() for node in self.nodes}
+        return not self.session.args.yes and typed != ids
 
-        Raises `DeclinedError` if the user declines.
+    def confirm(
+        self, doing: str, cancelled: str, work_counts: Mapping[str, int] | None = None
+    ) -> None:
+        """Ask the user to confirm, if that is needed; raise `DeclinedError` if the user declines.
+
+        `work_counts` has, by node id, how many allocations the change would end.
         """
         session, nodes = self.session, self.nodes
-        typed = {searchable(name).lower() for name in self.names}
-        if session.args.yes or typed == {node.id.lower() for node in nodes}:
+        if not self.needs_confirmation:
             return
         if self.is_single:
-            confirm(
-                session,
-                f'{doing} node "{nodes[0].id}" ({on_one_line(nodes[0].name)})',
-                cancelled,
-            )
+            (node,) = nodes
+            doing += f' node "{node.id}" ({on_one_line(node.name)})'
+            if work_counts is not None:
+                doing += f", which is {node.status}"
+                if count := work_counts[node.id]:
+                    doing += f", and lose its {counted(count, 'allocation')}"
+                else:
+                    doing += " and has no allocations"
+            confirm(session, doing, cancelled)
             return
         rows = [["ID", "DC", "Name", "Eligibility", "Status"]]
         rows += [
@@ -88,6 +100,9 @@ class NodeChoice(msgspec.Struct, frozen=True):
             ]
             for one in nodes
         ]
+        if work_counts is not None:
+            cells = ["Allocs To Lose", *(str(work_counts[one.id]) for one in nodes)]
+            rows = [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
         session.console.output(f"{columns(rows)}\n")
         confirm(session, f"{doing} {counted(len(nodes), 'node')}", cancelled)
 

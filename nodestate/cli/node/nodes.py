@@ -50,7 +50,7 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.text import format_duration
-from nodestate.wire.nodes import NodeStub
+from nodestate.wire.nodes import DrainSpec, NodeStub
 from nodestate.wire.work import Allocation
 
 # `node status`: all nodes as a table, or one node in full.
@@ -551,9 +551,30 @@ async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
         prefers_living=False,
         may_guess=not session.args.yes,
     )
-    choice.confirm("purge", "Canceling purge")
+    cas_by_id: dict[str, int] = {}
+    if choice.needs_confirmation:
+        with error_prefix(doing):
+            counts = {one.id: await _work_count(client, one) for one in choice.nodes}
+        choice.confirm("purge", "Canceling purge", counts)
+        # The answer is about the nodes as they were shown: one may have come back since.
+        cas_by_id = {one.id: one.modify_index for one in choice.nodes}
+    cas = session.args.cas
     await choice.write(
         doing,
-        lambda node: client.nodes.purge(node.id, reason=reason, cas=session.args.cas),
+        lambda node: client.nodes.purge(
+            node.id, reason=reason, cas=cas_by_id.get(node.id) if cas is None else cas
+        ),
         "purged",
     )
+
+
+async def _work_count(client: Client, node: Node) -> int:
+    """Count the allocations that may still run on the node.
+
+    Unlike a list of allocations, a forced drain's plan counts those that the token cannot read.
+    """
+    if node.external:
+        return 0
+    plan = await client.nodes.drain_view(node.id, DrainSpec(deadline=-1))
+    groups = plan.groups or ()
+    return sum(len(one.moving) + len(one.next) + len(one.waiting) for one in groups)
