@@ -75,6 +75,7 @@ def test_a_node_is_seen_from_joining_to_being_purged(server, page):
     before_purge = now_ms()
     click(page, "link", "web1 is down")
     click(page, "button", "Purge…")
+    expect(details(page)).to_contain_text("No allocation is left on it")
     enter(page, "scrapped")
 
     expect(command).to_be_visible()
@@ -416,10 +417,10 @@ def test_a_node_with_two_holds_becomes_eligible_when_both_are_released(server, p
 
     # The form would replace a hold that its user has not seen.
     nodes.hold(node.id, "on@call", reason="theirs")
-    page.keyboard.press("Enter")
-    problem = details(page).get_by_role("alert")
-    expect(problem).to_contain_text("has changed since this form was opened")
-    expect(condition(page)).to_contain_text("by on@call until it is released: theirs.")
+    expect(details(page)).to_contain_text(
+        "It replaces the hold by on@call until it is released: theirs."
+    )
+    click(page, "checkbox", "I agree")
     click(page, "button", "Replace the hold of on@call")
     expect(condition(page)).to_have_text(
         re.compile(r"Closed by on@call until \d.*: défaut")
@@ -431,8 +432,7 @@ def test_a_node_with_two_holds_becomes_eligible_when_both_are_released(server, p
     nodes.hold(node.id, "disks", reason="nvme1")
     expect(condition(page)).to_contain_text("by disks and on@call until all of them")
     click(page, "button", "Open…")
-    enter(page, "looks fine")
-    expect(problem).to_contain_text("held by disks (nvme1); on@call until")
+    expect(details(page)).to_contain_text("Its holds have to be released first.")
     page.keyboard.press("Escape")
     for owner in ("on@call", "disks"):
         expect(page.locator(".hold").filter(has_text=owner)).to_be_visible()
@@ -682,6 +682,7 @@ def test_a_write_whose_answer_is_lost_is_done_once(server, page):
     page.goto(f"{server.url}/ui/clients/{node.id}")
 
     click(page, "button", "Purge…")
+    expect(details(page)).to_contain_text("No allocation is left on it")
     enter(page, "scrapped")
 
     # A second purge would have been refused: there is no such node.
@@ -691,9 +692,10 @@ def test_a_write_whose_answer_is_lost_is_done_once(server, page):
 
 def test_a_refused_retry_does_not_claim_that_nothing_was_changed(server, page):
     node = server.add_node(Name="web1")
+    path = "**/eligibility?cas=*"
     # The route that is added last answers first.
-    page.route("**/eligibility", lambda route: route.fulfill(status=403))
-    page.route("**/eligibility", lambda route: (route.fetch(), route.abort()), times=1)
+    page.route(path, lambda route: route.fulfill(status=403))
+    page.route(path, lambda route: (route.fetch(), route.abort()), times=1)
     page.goto(f"{server.url}/ui/clients/{node.id}")
 
     click(page, "button", "Close to new work…")

@@ -7,8 +7,7 @@ import { Checkbox } from "./parts.js";
 
 const REASON_CHARACTERS_MAX = 512;
 const TOAST_MS = 6000;
-const CHANGED_MEANWHILE =
-  "The node has changed since this form was opened, so nothing was done. Look at it, and try again.";
+const CHANGED_MEANWHILE = "The node had just changed, so nothing was done to it.";
 
 let toast = null;
 let toastTimer = 0;
@@ -42,20 +41,20 @@ export function Toast() {
 
 /**
  * Returns `change(node, action, body, options)`, which writes only if the node is as it was
- * when the form was opened. After a conflict the user has seen the node as it is now, and a
- * second try goes by that.
+ * when the form was last drawn, or as the form itself has left it. So a change either has
+ * reached the form's `consent`, or makes the servers refuse the write.
  */
 export function useNodeChange(nodes) {
-  const [seen] = useState(() => new Map(nodes.map(({ id, index }) => [id, index])));
+  const drawn = new Map(nodes.map(({ id, index }) => [id, index]));
+  const written = useRef(new Map()).current;
   return async function change({ id }, action, body, options) {
     try {
-      const query = { cas: seen.get(id) };
+      const query = { cas: Math.max(drawn.get(id), written.get(id) ?? 0) };
       const answer = await write(`/v1/node/${id}/${action}`, body, { query, ...options });
-      if (answer?.NodeModifyIndex) seen.set(id, answer.NodeModifyIndex);
+      if (answer?.NodeModifyIndex) written.set(id, answer.NodeModifyIndex);
     } catch (error) {
-      if (error.status !== 409 || !error.message.startsWith("{")) throw error;
-      seen.set(id, JSON.parse(error.message).ModifyIndex);
-      throw new Error(CHANGED_MEANWHILE);
+      const isChanged = error.status === 409 && error.message.startsWith("{");
+      throw isChanged ? new Error(CHANGED_MEANWHILE) : error;
     }
   };
 }
@@ -99,21 +98,28 @@ export function Actions({ actions, children, ...props }) {
  *
  * `consent` is a text that sums up what the form says will happen. When it changes, the form
  * cannot be submitted until the user ticks a box, which no double click does. It is null while
- * the servers are asked about the user's own choices: the form waits, and needs no tick for
- * their answer.
+ * the servers are asked, and the form waits. What the user changes needs no tick: that is a change
+ * of `choices`, a text of the form's fields, or in a form without it, an answer after a null.
+ *
+ * An `obstacle` says why the action is not possible now, and the form cannot be submitted.
  */
 export function ActionForm(props) {
-  const { submit, consent, reasonHint, run, done, undo, onClose, children } = props;
+  const { submit, consent, choices, reasonHint, run, done, undo, onClose, children } = props;
   const form = useRef();
   const [isBusy, setBusy] = useState(false);
   const [problem, setProblem] = useState("");
-  const agreed = useRef();
-  if (consent === null) agreed.current = null;
-  agreed.current ??= consent;
-  const [ticked, setTicked] = useState(null);
   // While it is busy, the form's own writes change the state.
-  const hasChanged = !isBusy && consent !== agreed.current;
-  const isBlocked = isBusy || consent === null || (hasChanged && ticked !== consent);
+  const obstacle = !isBusy && props.obstacle;
+  const agreed = useRef({}).current;
+  const isUsersOwn = choices === undefined ? consent === null : choices !== agreed.choices;
+  if (isUsersOwn) agreed.consent = null;
+  agreed.choices = choices;
+  // A node that was opened and closed again looks the same, but is closed for another reason.
+  agreed.consent = obstacle || (agreed.consent ?? consent);
+  const [ticked, setTicked] = useState(null);
+  const hasChanged = !isBusy && !obstacle && consent !== null && consent !== agreed.consent;
+  const lacksConsent = consent === null || (hasChanged && ticked !== consent);
+  const isBlocked = isBusy || Boolean(obstacle) || lacksConsent;
   useLayoutEffect(() => {
     const field =
       form.current.querySelector("[data-first]") ??
@@ -124,7 +130,7 @@ export function ActionForm(props) {
   async function onSubmit(event) {
     event.preventDefault();
     if (isBlocked) return;
-    agreed.current = consent;
+    agreed.consent = consent;
     setTicked(null);
     setBusy(true);
     setProblem("");
@@ -162,6 +168,7 @@ export function ActionForm(props) {
     <form ref=${form} autocomplete="off" onSubmit=${onSubmit}>
       ${children} ${reasonHint && reasonField}
       ${problem && html`<p class="is-down" role="alert">${problem}</p>`}
+      ${obstacle && html`<p class="is-closed" aria-live="polite">${obstacle}</p>`}
       ${hasChanged && renewal}
       <div class="buttons">
         <button class="button main" aria-disabled=${isBlocked}>

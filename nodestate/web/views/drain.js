@@ -3,7 +3,8 @@
 import { join, plural, sum, when } from "../format.js";
 import { html, useState } from "../html.js";
 import { CURRENT } from "../live/api.js";
-import { fleet } from "../live/fleet.js";
+import { fleet, liveCountOn } from "../live/fleet.js";
+import { timeParameter } from "../live/past.js";
 import { ActionForm, useNodeChange } from "./actions.js";
 import { Checkbox, Choice, Paged, Squares, useRecord, useTicks } from "./parts.js";
 
@@ -43,11 +44,11 @@ const GAPS = {
 const movingIn = (group) => group.Moving.length + group.Next.length;
 const stuckIn = (group) =>
   WAITS[group.WaitsFor]?.[0] === "stuck" ? group.Waiting.length : 0;
-const leavingIn = (group) =>
+export const leavingIn = (group) =>
   movingIn(group) + (group.WaitsFor === "ignored" ? 0 : group.Waiting.length);
 
 /** A preview has the server rehearse the drain, which is too much work for each event. */
-export const PREVIEW_REREAD_MS = 15_000;
+const PREVIEW_REREAD_MS = 15_000;
 /** Jobs that the token cannot see send no event. */
 const PROGRESS_REREAD_MS = 3000;
 const REASONS_MAX = 3;
@@ -115,25 +116,46 @@ export function useDrainSpec() {
   return [startsFirst && hasTime ? { ...spec, StartFirst: true } : spec, fields];
 }
 
-/** Returns how many allocations a drain would leave waiting, and its preview. */
+/** A version for `useRecord` that changes with the nodes and their work, and now and then. */
+export function usePreviewVersion(nodes) {
+  const states = nodes.map(({ id, status }) => `${status} ${liveCountOn(id)}`);
+  return [useTicks(PREVIEW_REREAD_MS), ...states].join();
+}
+
+/**
+ * The `consent` to a drain, from the `answer` of `useRecord` and the `preview` in it.
+ * Batch work is not counted: on busy nodes it comes and goes faster than anybody reads.
+ */
+export function drainConsent(answer, preview) {
+  if (answer.isOutdated || !(answer.record || answer.error)) return null;
+  const lasting = preview?.Allocations.filter((one) => one.JobType !== "batch");
+  const gaps = new Set(preview?.Groups?.map((one) => one.Gap));
+  return JSON.stringify([lasting?.length, preview?.NoRoom, [...gaps].sort()]);
+}
+
+/** Returns how many allocations a drain would leave waiting, its preview, and its `consent`. */
 export function usePreview(node, spec) {
   const asked = { deadline: spec?.Deadline, ignore_system_jobs: spec?.IgnoreSystemJobs };
-  const { record: plan } = useRecord(
+  const answer = useRecord(
     spec && `/v1/node/${node.id}/drain`,
     { ...asked, start_first: spec?.StartFirst, room: true, ...CURRENT },
-    useTicks(PREVIEW_REREAD_MS),
+    usePreviewVersion([node]),
   );
+  const { record: plan, error } = answer;
   const stuck = Math.max(sum(plan?.Groups ?? [], stuckIn), plan?.Preview?.NoRoom ?? 0);
-  return [stuck, html`<${Plan} plan=${plan} />`];
+  const preview = html`<${Plan} plan=${plan} error=${error} />`;
+  return [stuck, preview, drainConsent(answer, plan?.Preview)];
 }
 
 export function DrainForm({ node, onClose }) {
   const change = useNodeChange([node]);
   const [spec, fields] = useDrainSpec();
-  const [stuck, preview] = usePreview(node, spec);
+  const [stuck, preview, consent] = usePreview(node, spec);
   return html`
     <${ActionForm}
       submit=${stuck ? `Drain anyway, ${stuck} will wait` : `Drain ${node.name}`}
+      consent=${consent && `${node.status} ${consent}`}
+      obstacle=${node.isDraining && "It is draining already."}
       reasonHint="kernel upgrade"
       run=${(reason) => change(node, "drain", { DrainSpec: spec, Reason: reason })}
       done="${node.name} is draining."
@@ -144,25 +166,52 @@ export function DrainForm({ node, onClose }) {
   `;
 }
 
-export function StopDrainForm({ node, onClose }) {
+/** What the node was before its drain, in words; `before` is its record of then. */
+function pastWords(before, error) {
+  if (error) return "The history does not say whether it was open before the drain.";
+  if (!before) return "Asking whether it was open before the drain…";
+  if (before.SchedulingEligibility === "eligible") return "It was open before the drain.";
+  const closing = before.Events?.findLast((one) => /ineligible|strategy set/.test(one.Message));
+  return `${join(["It was closed before the drain", closing?.Details?.reason], ": ")}.`;
+}
+
+/** The node opens by default only if it is known to have been open before the drain. */
+export function StopDrainForm({ node, record, onClose }) {
   const change = useNodeChange([node]);
-  const opens = !node.holds.length;
-  const effect = opens ? "is eligible again" : "stays ineligible because of its holds";
+  const startedAt = Date.parse(record?.DrainStrategy?.StartedAt);
+  const path = startedAt > 0 && `/v1/node/${node.id}?at=${timeParameter(startedAt - 1)}`;
+  const { record: before, error } = useRecord(path, {}, 0);
+  const [choice, setChoice] = useState(null);
+  const isHeld = node.holds.length > 0;
+  const opens = !isHeld && (choice ?? before?.SchedulingEligibility === "eligible");
+  let effect = opens ? "is eligible again" : "stays ineligible";
+  if (isHeld) effect += " because of its holds";
+  const opening = html`
+    <p class="dim">${pastWords(before, error)}</p>
+    <${Checkbox} label="Open it to new work" checked=${opens} onChange=${setChoice} />
+  `;
   return html`
     <${ActionForm}
       submit="Stop draining ${node.name}"
+      consent=${before || error ? effect : null}
+      choices=${choice}
+      obstacle=${!node.isDraining && "Its drain is over."}
       reasonHint="upgrade postponed"
       run=${(reason) => change(node, "drain", { MarkEligible: opens, Reason: reason })}
       done="${node.name} ${effect}."
       onClose=${onClose}
     >
-      <p>It ${effect}. What has moved does not come back.</p>
+      ${node.isDraining && html`<p>It ${effect}. What has moved does not come back.</p>`}
+      ${node.isDraining && !isHeld && opening}
     <//>
   `;
 }
 
-function Plan({ plan }) {
-  if (!plan) return html`<div class="box dim">Asking what has to move…</div>`;
+export const previewWords = (error) =>
+  error ? `No preview: ${error.message}` : "Asking what has to move…";
+
+function Plan({ plan, error }) {
+  if (!plan) return html`<div class="box dim">${previewWords(error)}</div>`;
   const rank = (group) => Object.keys(WAITS).indexOf(group.WaitsFor);
   const groups = plan.Groups.filter(
     (group) => movingIn(group) || group.Waiting.length || group.Drained,

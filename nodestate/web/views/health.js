@@ -1,6 +1,6 @@
 // A node's conditions and devices, and the rules that close unhealthy nodes.
 import { capitalize, join, number, plural, span, when } from "../format.js";
-import { html, useState } from "../html.js";
+import { html } from "../html.js";
 import { write } from "../live/api.js";
 import { may } from "../live/session.js";
 import { jobLink, link, nodeLink } from "../route.js";
@@ -153,7 +153,7 @@ function RuleStatus({ status }) {
       <p class="dim">
         <strong class=${isSuspended ? "is-unhealthy" : ""}>${capitalize(rule.Standing)}</strong>${standing}
       </p>
-      ${isSuspended && mayResume && html`<${Actions} actions=${[RESUME]} rule=${rule} />`}
+      ${isSuspended && mayResume && html`<${Actions} actions=${[RESUME]} status=${status} />`}
     </section>
     <section><${Facts} facts=${facts} /></section>
     <section>
@@ -163,17 +163,21 @@ function RuleStatus({ status }) {
   `;
 }
 
-function ResumeForm({ rule, onClose }) {
-  const [cas] = useState(rule.ModifyIndex);
+function ResumeForm({ status, onClose }) {
+  const { Rule: rule, UnhealthyCount: unhealthy, MatchingCount: matching } = status;
+  const cas = rule.ModifyIndex;
   return html`
     <${ActionForm}
       submit="Resume ${rule.Name}"
+      consent="${cas} ${unhealthy}"
       reasonHint="the check is right"
       run=${(reason) => write(`${pathOf(rule.Name)}/resume`, undefined, { reason, query: { cas } })}
       done="The rule ${rule.Name} acts again."
       onClose=${onClose}
     >
-      <p>It closes unhealthy nodes again: at most ${budgetWords(rule.Budget)}.</p>
+      <p>${deedOf(rule)} again: at most ${budgetWords(rule.Budget)}.</p>
+      <p>Unhealthy now: ${number(unhealthy)} of ${plural(matching, "node")}.</p>
+      ${rule.Dispatch && html`<p>For each node that it closes, it dispatches ${repairWords(rule.Dispatch)}.</p>`}
     <//>
   `;
 }

@@ -105,6 +105,12 @@ export function Holds({ node, mayChange }) {
   `;
 }
 
+/** What becomes of the node's drain without this hold. */
+function drainEnd(node, hold) {
+  const isOnlyDrain = hold?.Drain && !node.holds.some((one) => one !== hold && one.Drain);
+  return isOnlyDrain ? "The node's drain stops." : "";
+}
+
 export function HoldForm({ node, onClose }) {
   const change = useNodeChange([node]);
   const name =
@@ -114,18 +120,22 @@ export function HoldForm({ node, onClose }) {
   const [endAt, setEndAt] = useState(0);
   const [drains, setDrains] = useState(false);
   const [spec, drainFields] = useDrainSpec();
-  const [stuck, preview] = usePreview(node, drains ? spec : null);
+  const [stuck, preview, drainConsent] = usePreview(node, drains ? spec : null);
   function hold(reason) {
     const until =
       end === "a time" ? endAt : HOURS[end] && Date.now() + HOURS[end] * 3600_000;
     const body = { Reason: reason, ...(until && { Until: new Date(until) }) };
     return change(node, pathOf(owner), { ...body, ...(drains && { Drain: spec }) });
   }
-  const isReplaced = node.holds.some((one) => one.Owner === owner);
-  const submit = isReplaced ? `Replace the hold of ${owner}` : `Hold ${node.name}`;
+  const replaced = node.holds.find((one) => one.Owner === owner);
+  const replacing = replaced ? `It replaces the hold ${heldBy([replaced])}.` : "";
+  const effect = join([replacing, !drains && drainEnd(node, replaced)], " ");
+  const submit = replaced ? `Replace the hold of ${owner}` : `Hold ${node.name}`;
   return html`
     <${ActionForm}
       submit=${stuck ? `Hold anyway, ${stuck} will wait` : submit}
+      consent=${drains ? drainConsent && effect + drainConsent : effect}
+      choices=${JSON.stringify([owner, drains, spec])}
       reasonHint="packet loss, ticket 4127"
       run=${hold}
       done="${node.name} is held by ${owner}."
@@ -144,6 +154,7 @@ export function HoldForm({ node, onClose }) {
           onInput=${(event) => setOwner(event.target.value)}
         />
       </label>
+      ${effect && html`<p class="is-closed">${effect}</p>`}
       <${Choice} look="segments" label="Until" options=${Object.keys(HOURS)} value=${end} onChoose=${setEnd} />
       ${end === "a time" && html`<${TimeField} label="End" required value=${endAt} onChoose=${setEndAt} />`}
       <${Checkbox} label="Drain it, too" checked=${drains} onChange=${setDrains} />
@@ -155,15 +166,20 @@ export function HoldForm({ node, onClose }) {
 function ReleaseForm({ node, hold, onClose }) {
   const change = useNodeChange([node]);
   const others = node.holds.filter((one) => one.Owner !== hold.Owner);
+  const after = others.length
+    ? `It stays ineligible, held ${heldBy(others)}.`
+    : "This is its last hold: it opens.";
+  const effect = join([after, drainEnd(node, hold)], " ");
   return html`
     <${ActionForm}
       submit="Release the hold of ${holderOf(hold)}"
+      consent="${heldBy([hold])} ${effect}"
       reasonHint="cable replaced"
       run=${(reason) => change(node, pathOf(hold.Owner), undefined, { method: "DELETE", reason })}
       done="The hold of ${holderOf(hold)} is released."
       onClose=${onClose}
     >
-      <p>${others.length ? `It stays ineligible, held ${heldBy(others)}.` : "This is its last hold: it opens."}</p>
+      <p>${effect}</p>
     <//>
   `;
 }

@@ -8,10 +8,12 @@ import {
   shortId,
   span,
   stateName,
+  sum,
   when,
 } from "../format.js";
 import { html, useState } from "../html.js";
 import { lazy } from "../lazy.js";
+import { CURRENT } from "../live/api.js";
 import {
   agentOf,
   allocationsOn,
@@ -28,11 +30,25 @@ import { actorName } from "../live/sentences.js";
 import { may } from "../live/session.js";
 import { link } from "../route.js";
 import { ActionForm, Actions, useNodeChange } from "./actions.js";
-import { DrainForm, DrainProgress, StopDrainForm } from "./drain.js";
+import {
+  DrainForm,
+  DrainProgress,
+  leavingIn,
+  StopDrainForm,
+  usePreviewVersion,
+} from "./drain.js";
 import { Conditions, Devices } from "./health.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
 import { heldBy, HoldForm, Holds } from "./holds.js";
-import { AllocationList, Facts, metaFacts, Panel, Unread, useRecord } from "./parts.js";
+import {
+  AllocationList,
+  Facts,
+  metaFacts,
+  Paged,
+  Panel,
+  Unread,
+  useRecord,
+} from "./parts.js";
 import { Resources } from "./resources.js";
 
 export const NodeOutages = lazy(() => import("./outages.js"), "NodeOutages");
@@ -49,7 +65,7 @@ const ACTIONS = {
   avoided: [CLOSE, DRAIN, HOLD],
   closed: [OPEN, DRAIN, HOLD],
   draining: [STOP_DRAIN, HOLD],
-  down: [PURGE, HOLD],
+  down: [CLOSE, PURGE, HOLD],
 };
 const FOR_EXTERNAL = new Map([
   [CLOSE, { ...CLOSE, label: "Close" }],
@@ -57,8 +73,8 @@ const FOR_EXTERNAL = new Map([
 ]);
 
 function actionsOf(node) {
+  if (isInMaintenance(node)) return [node.isDraining ? STOP_DRAIN : OPEN, PURGE, HOLD];
   const actions = ACTIONS[node.state];
-  if (isInMaintenance(node)) return [node.isDraining ? STOP_DRAIN : OPEN, ...actions];
   if (!node.isExternal) return actions;
   // An external node has no work to move, and only a purge ever removes it.
   return actions.map((one) => FOR_EXTERNAL.get(one) ?? one);
@@ -120,7 +136,7 @@ export function NodePanel({ id, at }) {
         ${node ? html`<${Condition} node=${node} record=${record} cause=${cause} outage=${outage} isPast=${at > 0} />` : missing}
         ${node?.waitedUntil > 0 && html`<p>Most nodes fell silent together, or the servers had an outage, so its work is waited for until ${when(node.waitedUntil)}. If this machine is dead, run <code>nodestate node give-up ${id}</code>.</p>`}
         ${!at && node?.state === "draining" && html`<${DrainProgress} node=${node} />`}
-        ${node && mayChange && html`<${Actions} actions=${actionsOf(node)} node=${node} />`}
+        ${node && mayChange && html`<${Actions} actions=${actionsOf(node)} node=${node} record=${record} />`}
       </section>
       ${node && conditions.length > 0 && html`<${Conditions} conditions=${conditions} />`}
       ${node?.holds.length > 0 && html`<${Holds} node=${node} mayChange=${mayChange} />`}
@@ -272,26 +288,29 @@ function ExternalFacts({ record }) {
 
 function CloseForm({ node, onClose }) {
   const change = useNodeChange([node]);
-  // Closing overwrites nothing, so it needs no `cas`; undoing it does.
-  const close = (reason) =>
-    change(
-      node,
-      "eligibility",
-      { Eligibility: "ineligible", Reason: reason },
-      { query: {} },
-    );
+  const set = (Eligibility, Reason) => change(node, "eligibility", { Eligibility, Reason });
+  let effect = ": no new work comes, and what runs here stays";
+  if (node.state === "down") effect = ": if it comes back, it gets no new work";
   return html`
     <${ActionForm}
       submit="Close ${node.name}"
+      consent=""
+      obstacle=${!node.isOpen && "It is closed already, so your reason would not be kept. A hold keeps a reason of its own."}
       reasonHint="disk swap, ticket 4127"
-      run=${close}
-      undo=${() => change(node, "eligibility", { Eligibility: "eligible" })}
+      run=${(reason) => set("ineligible", reason)}
+      undo=${() => set("eligible")}
       done="${node.name} ${node.isExternal ? "is ineligible" : "takes no new work"}."
       onClose=${onClose}
     >
-      <p>Marks it ineligible${!node.isExternal && ": no new work comes, and what runs here stays"}.</p>
+      <p>Marks it ineligible${!node.isExternal && effect}.</p>
     <//>
   `;
+}
+
+function whyNotOpened(node) {
+  if (node.isOpen) return "It is open already.";
+  if (node.holds.length) return "Its holds have to be released first.";
+  return node.isDraining && "Its drain has to be stopped first.";
 }
 
 function OpenForm({ node, onClose }) {
@@ -299,32 +318,64 @@ function OpenForm({ node, onClose }) {
   return html`
     <${ActionForm}
       submit="Open ${node.name}"
+      consent=""
+      obstacle=${whyNotOpened(node)}
       reasonHint="disk replaced"
       run=${(reason) => change(node, "eligibility", { Eligibility: "eligible", Reason: reason })}
       done="${node.name} is eligible."
       onClose=${onClose}
     >
       <p>Marks it eligible${!node.isExternal && ": it is no longer closed to new work"}.</p>
-      ${node.holds.length > 0 && html`<p>Its holds have to be released first.</p>`}
     <//>
   `;
 }
 
+/** Returns the words on the work that a purge loses, and the `consent` to that. */
+function useLostWork(node) {
+  // Unlike a list of allocations, a forced drain's plan counts those that the token cannot read.
+  const { record: plan, error } = useRecord(
+    !node.isExternal && `/v1/node/${node.id}/drain`,
+    { deadline: -1, ...CURRENT },
+    usePreviewVersion([node]),
+  );
+  if (node.isExternal) return [null, ""];
+  if (error) return [html`<p class="is-down">Its work is not known: ${error.message}</p>`, "?"];
+  if (!plan) return [html`<p class="dim">Asking what runs on it…</p>`, null];
+  const count = sum(plan.Groups, leavingIn);
+  if (!count) return [html`<p>No allocation is left on it.</p>`, "0"];
+  const row = (group) => html`
+    <p class="line">
+      <span class="grow cut">${group.JobID || "a hidden job"}<span class="faint">${` ${group.TaskGroup}`}</span></span>
+      <span class="dim">${leavingIn(group)}</span>
+    </p>
+  `;
+  const words = html`
+    <div class="box">
+      <strong class="is-down">${plural(count, "allocation")} may still run, and will be lost</strong>
+      <${Paged} items=${plan.Groups.filter(leavingIn)} step=${5} row=${row} />
+      <p class="dim">Replacements may start while the old tasks still run.</p>
+    </div>
+  `;
+  return [words, String(count)];
+}
+
 function PurgeForm({ node, onClose }) {
   const change = useNodeChange([node]);
-  const warning = html`
-    <p class="is-down" role="alert">It has come back. What runs on it would be lost.</p>
-  `;
+  const [work, consent] = useLostWork(node);
+  const rest = node.isExternal
+    ? ", and its metadata"
+    : ". If its agent still runs, the agent stops its tasks, and joins again";
   return html`
     <${ActionForm}
       submit="Purge ${node.name}"
+      consent=${consent === null ? null : `${node.status} ${consent}`}
       reasonHint="decommissioned"
       run=${(reason) => change(node, "purge", { Reason: reason })}
       done="${node.name} is purged."
       onClose=${onClose}
     >
-      <p>The cluster forgets it${node.isExternal ? ", and its metadata" : ". If its agent still runs, it joins again"}.</p>
-      ${node.state !== "down" && !node.isExternal && warning}
+      <p>It is <strong>${node.status}</strong>. The cluster forgets it${rest}.</p>
+      ${work}
     <//>
   `;
 }

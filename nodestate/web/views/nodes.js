@@ -1,5 +1,5 @@
 // The fleet as a table, in which several nodes are selected and changed together.
-import { byName, capitalize, join, number, percent, plural, some, stateName } from "../format.js";
+import { byName, capitalize, join, number, percent, plural, stateName } from "../format.js";
 import { html, useRef, useState } from "../html.js";
 import { CURRENT } from "../live/api.js";
 import {
@@ -13,8 +13,15 @@ import {
 import { may } from "../live/session.js";
 import { nodeLink } from "../route.js";
 import { ActionForm, Actions, useNodeChange } from "./actions.js";
-import { Gaps, PREVIEW_REREAD_MS, Room, useDrainSpec } from "./drain.js";
-import { Ailments, Sign, timeIn, useRecord, useTicks } from "./parts.js";
+import {
+  drainConsent,
+  Gaps,
+  previewWords,
+  Room,
+  useDrainSpec,
+  usePreviewVersion,
+} from "./drain.js";
+import { Ailments, Sign, timeIn, useRecord } from "./parts.js";
 import { nameColumn, Table } from "./table.js";
 
 const WRITES_AT_ONCE = 3;
@@ -25,7 +32,7 @@ const isIn =
   (node) =>
     states.includes(node.state);
 const ACTIONS = [
-  { label: "Close", key: "c", fits: isIn(...OPEN_STATES), Form: CloseForm },
+  { label: "Close", key: "c", fits: (node) => node.isOpen, Form: CloseForm },
   {
     label: "Open",
     key: "o",
@@ -129,6 +136,7 @@ export function NodeList({ groups, by, lookOf, selectedId, isPast }) {
     <${Selection}
       key=${timeIn("at")}
       nodes=${isPast ? [] : selected}
+      ticked=${ticked}
       hasKeys=${!selectedId}
       onClear=${() => setTicked(new Set())}
     />
@@ -144,7 +152,7 @@ export const State = ({ of }) => html`
 
 // It stays mounted without nodes: under a filter by state, the first write of an open form
 // can take the last selected node out of the list.
-function Selection({ nodes, hasKeys, onClear }) {
+function Selection({ nodes, ticked, hasKeys, onClear }) {
   const actions = ACTIONS.map((action) => {
     const count = nodes.filter(action.fits).length;
     const key = hasKeys ? action.key : undefined; // else they are for the node's panel
@@ -161,36 +169,49 @@ function Selection({ nodes, hasKeys, onClear }) {
           </p>
         `
       }
-      <${Actions} actions=${actions} nodes=${nodes} onDone=${onClear} />
+      <${Actions} actions=${actions} nodes=${nodes} ticked=${ticked} onDone=${onClear} />
     </div>
   `;
 }
 
-/** The nodes that a form changes: those that were fit for it when it was opened. */
-function useTargets(nodes, Form) {
+/**
+ * Returns the `targets` of a form: the selected nodes that are fit for it, and those that it has
+ * begun to change, which a filter may hide by now. They stay the same while the form writes.
+ */
+function useBatch({ nodes, ticked }, Form) {
   const { fits } = ACTIONS.find((action) => action.Form === Form);
-  return useState(() => nodes.filter(fits))[0];
+  // `stepsDone` counts for each node that was changed.
+  const progress = useRef({ stepsDone: new Map(), writing: null, halt: null }).current;
+  const begun = [...progress.stepsDone.keys()].filter((node) => ticked.has(node.id));
+  const wanted = new Set(progress.writing ?? [...begun, ...nodes.filter(fits)]);
+  const leftOut = nodes.filter((node) => !wanted.has(node));
+  return { targets: [...wanted].sort(byName), leftOut, progress };
 }
+
+const namesOf = (nodes, separator) => nodes.map((node) => node.name).join(separator);
 
 /**
  * Apply each of `steps`, `(change, node, reason)`, to all nodes before the next step. It stops
- * at the first failure or when it is cancelled; a second try goes on from there.
+ * at the first failure or when it is cancelled; a second try goes on from there. `consent` and
+ * `choices` are those of `ActionForm`, without the nodes.
  */
-function ManyForm({ verb, done, targets, steps, onClose, onDone, children, ...props }) {
-  const progress = useRef({ changed: steps.map(() => new Set()), halt: null }).current;
+function ManyForm({ verb, done, batch, steps, consent, choices, children, ...props }) {
+  const { ticked, fields, reasonHint, onClose, onDone } = props;
+  const { targets, leftOut, progress } = batch;
   const change = useNodeChange(targets);
   const [written, setWritten] = useState(0);
+  const stepsDoneOn = (node) => progress.stepsDone.get(node) ?? 0;
   async function run(reason) {
     progress.halt = null;
+    progress.writing = targets;
     for (const [position, step] of steps.entries()) {
-      const changed = progress.changed[position];
-      const queue = targets.filter((node) => !changed.has(node));
+      const queue = targets.filter((node) => stepsDoneOn(node) === position);
       async function work() {
         while (queue.length && !progress.halt) {
           const node = queue.shift();
           try {
             await step(change, node, reason);
-            changed.add(node);
+            progress.stepsDone.set(node, position + 1);
             setWritten((count) => count + 1);
           } catch (error) {
             progress.halt ??= `${node.name}: ${error.message}`;
@@ -198,15 +219,16 @@ function ManyForm({ verb, done, targets, steps, onClose, onDone, children, ...pr
         }
       }
       await Promise.all(Array.from({ length: WRITES_AT_ONCE }, work));
-      if (progress.halt) throw new Error(`${progress.halt} (${tally()})`);
     }
+    progress.writing = null;
+    if (progress.halt) throw new Error(`${progress.halt} (${tally()})`);
     onDone();
   }
   const tally = () =>
     join(
       done.map((word, position) => {
-        const count = number(progress.changed[position].size);
-        return `${count} of ${number(targets.length)} ${word}`;
+        const count = targets.filter((node) => stepsDoneOn(node) > position).length;
+        return `${number(count)} of ${number(targets.length)} ${word}`;
       }),
     );
   function close() {
@@ -214,16 +236,24 @@ function ManyForm({ verb, done, targets, steps, onClose, onDone, children, ...pr
     onClose();
   }
   const all = plural(targets.length, "node");
+  const ids = targets.map((node) => node.id);
   return html`
     <${ActionForm}
       submit="${verb} ${all}"
+      consent=${consent === null ? null : `${ids} ${consent}`}
+      choices=${JSON.stringify([[...ticked], choices, written])}
+      obstacle=${!targets.length && `None of the selected nodes is left to ${verb.toLowerCase()}.`}
+      reasonHint=${reasonHint}
       run=${run}
       done="${all} ${targets.length === 1 ? "is" : "are"} ${done.at(-1)}."
       onClose=${close}
-      ...${props}
     >
-      <p><strong>${some(targets.map((node) => node.name))}</strong></p>
-      ${children} ${written > 0 && html`<p class="dim">${tally()}</p>`}
+      <div class="outcome" role="region" aria-label="What will happen" tabindex="0">
+        <p class="names" tabindex="0">${namesOf(targets, "\n")}</p>
+        ${children}
+        ${leftOut.length > 0 && html`<p class="dim">Left as they are: ${namesOf(leftOut, ", ")}</p>`}
+      </div>
+      ${fields} ${written > 0 && html`<p class="dim">${tally()}</p>`}
     <//>
   `;
 }
@@ -231,14 +261,15 @@ function ManyForm({ verb, done, targets, steps, onClose, onDone, children, ...pr
 const close = (change, node, reason) =>
   change(node, "eligibility", { Eligibility: "ineligible", Reason: reason });
 
-function CloseForm({ nodes, ...props }) {
+function CloseForm(props) {
   return html`
     <${ManyForm}
       verb="Close"
       done=${["ineligible"]}
       reasonHint="rack maintenance"
-      targets=${useTargets(nodes, CloseForm)}
+      batch=${useBatch(props, CloseForm)}
       steps=${[close]}
+      consent=""
       ...${props}
     >
       <p>No new work comes to them, and what runs there stays.</p>
@@ -246,7 +277,12 @@ function CloseForm({ nodes, ...props }) {
   `;
 }
 
-function OpenForm({ nodes, ...props }) {
+function OpenForm(props) {
+  const batch = useBatch(props, OpenForm);
+  const draining = batch.targets.filter((node) => node.isDraining);
+  // A drain that begins needs a new consent. One that ends leaves the outcome as it was.
+  const everDraining = useRef(new Set()).current;
+  for (const node of draining) everDraining.add(node);
   const open = (change, node, reason) =>
     node.isDraining
       ? change(node, "drain", { MarkEligible: true, Reason: reason })
@@ -256,44 +292,51 @@ function OpenForm({ nodes, ...props }) {
       verb="Open"
       done=${["eligible"]}
       reasonHint="maintenance is over"
-      targets=${useTargets(nodes, OpenForm)}
+      batch=${batch}
       steps=${[open]}
+      consent=${everDraining.size}
       ...${props}
     >
-      <p>Marks them eligible. Their drains are stopped. Held nodes are left out.</p>
+      <p>Marks them eligible.${draining.length > 0 && ` Stops ${plural(draining.length, "drain")}.`} Held nodes are left out.</p>
     <//>
   `;
 }
 
-function DrainForm({ nodes, ...props }) {
-  const targets = useTargets(nodes, DrainForm);
+function DrainForm(props) {
+  const batch = useBatch(props, DrainForm);
+  const { targets, progress } = batch;
   const [spec, fields] = useDrainSpec();
-  const { record: preview, error } = useRecord(
-    "/v1/nodes/preview",
+  const answer = useRecord(
+    targets.length > 0 && "/v1/nodes/preview",
     CURRENT,
-    useTicks(PREVIEW_REREAD_MS),
+    usePreviewVersion(targets),
     { body: { NodeIDs: targets.map((node) => node.id), DrainSpec: spec } },
   );
+  const { record: preview, error } = answer;
   const leaving = preview?.Allocations.filter((one) => one.Fate !== "stays").length;
-  let text = error ? `No preview: ${error.message}` : "Asking what has to move…";
-  if (preview) text = `${plural(leaving, "allocation")} must leave.`;
+  const seen = may.doAnything() ? "" : " that your token may read";
+  const text = preview ? `${plural(leaving, "allocation")}${seen} must leave.` : previewWords(error);
   const drain = (change, node, reason) =>
     change(node, "drain", { DrainSpec: spec, Reason: reason });
   // All are closed first: else work would move to a node that is drained a moment later.
   const steps = [close, drain];
+  // Before a second try, the preview changes because of the first one.
+  const consent = progress.stepsDone.size ? "" : drainConsent(answer, preview);
   return html`
     <${ManyForm}
       verb="Drain"
       done=${["ineligible", "draining"]}
       reasonHint="kernel upgrade"
-      targets=${targets}
+      batch=${batch}
       steps=${steps}
+      consent=${consent}
+      fields=${fields}
+      choices=${spec}
       ...${props}
     >
-      <p>${text}</p>
-      ${leaving > 0 && html`<${Room} preview=${preview} />`}
+      ${targets.length > 0 && html`<p>${text}</p>`}
+      ${(leaving > 0 || preview?.NoRoom > 0) && html`<${Room} preview=${preview} />`}
       <${Gaps} preview=${preview} />
-      ${fields}
     <//>
   `;
 }

@@ -19,12 +19,14 @@ const SQUARES_MAX = 24;
 /**
  * Read a record, and again whenever `version` has changed or the server failed.
  * `options` are those of `readUntil`. Returns `{record, error}`; without a path, neither.
+ * `isOutdated` marks the answer to an earlier `query` or `options`, shown until the next comes.
  * Unlike a blocking query it holds no connection open.
  */
 export function useRecord(path, query, version, options = {}) {
   const [result, setResult] = useState({});
   const wanted = useRef();
   wanted.current = version;
+  const asked = JSON.stringify([query, options]);
   useEffect(() => {
     if (!path) return;
     const unmounted = new AbortController();
@@ -36,15 +38,16 @@ export function useRecord(path, query, version, options = {}) {
         const startedAt = performance.now();
         try {
           const record = await readUntil(signal, path, query, options);
-          if (!signal.aborted) setResult({ path, record });
+          if (!signal.aborted) setResult({ path, asked, record });
         } catch (error) {
           if (signal.aborted) return;
-          if ([400, 403, 404, 413, 501].includes(error.status)) setResult({ path, error });
-          else {
+          if ([400, 403, 404, 413, 501].includes(error.status)) {
+            setResult({ path, asked, error });
+          } else {
             shown = null;
             // What was read stays in sight while the servers fail.
             if (error.status)
-              setResult((known) => (known.record ? known : { path, error }));
+              setResult((known) => (known.record ? known : { path, asked, error }));
             await sleep(error.status ? RETRY_MS : 0);
           }
         }
@@ -54,8 +57,8 @@ export function useRecord(path, query, version, options = {}) {
     }
     keepCurrent();
     return () => unmounted.abort();
-  }, [path, JSON.stringify([query, options])]);
-  return result.path === path ? result : {};
+  }, [path, asked]);
+  return result.path === path ? { ...result, isOutdated: result.asked !== asked } : {};
 }
 
 /** The first reason why a job has no place. The job is read only to name its drivers. */

@@ -1,0 +1,188 @@
+"""Tests that the web page's forms on nodes do what they say, also when the state changes."""
+
+import signal
+import sys
+
+import pytest
+from playwright.sync_api import expect
+
+from cluster.workload.fleet import make_fleet, node_id, secret_id
+from nodestate.model.text import NANOSECONDS
+from nodestate.testing import running_cluster
+from nodestate.wire.nodes import DrainSpec
+from tests.agents.hosts import agent, script
+from tests.waiting import until
+from tests.web.driving import assert_accessible, click, details, job, main
+
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
+
+NO_DEADLINE = DrainSpec(deadline=0)
+
+
+def form(page):
+    return page.locator(".actions form")
+
+
+def submit_button(page):
+    return form(page).locator("button.main")
+
+
+def assert_asks_again(page):
+    expect(form(page)).to_contain_text("What will happen has changed")
+    expect(submit_button(page)).to_be_disabled()
+
+
+def add_work_that_never_leaves(server, number):
+    """Register a node with an allocation. No agent ever stops that, so a drain lasts."""
+    server.client.agents.register_batch(make_fleet([number]))
+    server.client.jobs.register(job())
+    until(lambda: server.client.nodes.allocations(node_id(number)))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback")
+def test_a_purge_names_the_work_of_a_disconnected_agent_and_asks_again_on_its_return(
+    page, tmp_path
+):
+    group = {
+        "Name": "main",
+        "Count": 2,
+        "Disconnect": {"LostAfter": 3600 * NANOSECONDS, "Replace": False},
+        "Tasks": [script("exec sleep 120", Resources={"CPU": 20, "MemoryMB": 32})],
+    }
+    settings = {"heartbeat_ttl_s_min": 1.0, "heartbeat_grace_s": 2.0}
+    with (
+        running_cluster(settings=settings) as cluster,
+        agent(tmp_path, NODESTATE_ADDR=cluster.url) as process,
+    ):
+        client = cluster.client
+
+        def statuses():
+            return [one.client_status for one in client.allocations.list()]
+
+        client.jobs.register({"ID": "web", "TaskGroups": [group]})
+        until(lambda: statuses() == ["running"] * 2)
+        (node,) = client.nodes.list()
+        process.send_signal(signal.SIGSTOP)
+        page.goto(f"{cluster.url}/ui/clients/{node.id}")
+        until(lambda: statuses() == ["unknown"] * 2)
+
+        click(page, "button", "Purge…")
+        expect(form(page)).to_contain_text("It is disconnected.")
+        expect(form(page)).to_contain_text(
+            "2 allocations may still run, and will be lost"
+        )
+        process.send_signal(signal.SIGCONT)
+        expect(form(page)).to_contain_text("It is ready.")
+        submit_button(page).dblclick(force=True)
+        assert_asks_again(page)
+        until(lambda: statuses() == ["running"] * 2)
+
+        process.send_signal(signal.SIGSTOP)
+        expect(form(page)).to_contain_text("It is disconnected.")
+        submit_button(page).click()
+        expect(page.get_by_role("status")).to_contain_text("is purged.")
+        until(lambda: statuses() == ["lost"] * 2)
+
+        client.jobs.stop("web")
+        process.send_signal(signal.SIGCONT)
+        until(client.nodes.list)
+
+
+def test_a_form_on_several_nodes_names_and_changes_those_that_are_ticked_now(
+    server, page
+):
+    nodes = server.client.nodes
+    server.client.agents.register_batch(make_fleet(range(6)))
+    names = [nodes.read(node_id(number)).name for number in range(6)]
+    targets = form(page).locator(".names")
+    page.goto(f"{server.url}/ui/clients?as=list")
+    for name in names[:5]:
+        click(page, "checkbox", f"Select {name}")
+
+    click(page, "button", "Drain 5…")
+    click(page, "checkbox", f"Select {names[0]}")
+    click(page, "checkbox", f"Select {names[5]}")
+    expect(targets).to_have_text("\n".join(names[1:]))
+    expect(submit_button(page)).to_be_enabled()
+    server.client.agents.heartbeat(node_id(1), secret_id(1), "down")
+    assert_asks_again(page)
+    expect(form(page)).to_contain_text(f"Left as they are: {names[1]}")
+    assert_accessible(page)
+    click(page, "checkbox", "I agree")
+    click(page, "button", "Drain 4 nodes")
+
+    expect(page.get_by_role("status")).to_have_text("4 nodes are draining.")
+    drained = [bool(nodes.read(node_id(number)).last_drain) for number in range(6)]
+    assert drained == [False, False, True, True, True, True]
+
+    click(page, "checkbox", f"Select {names[0]}")
+    click(page, "button", "Close 1…")
+    click(page, "button", "Clear")
+    expect(submit_button(page)).to_be_disabled()
+
+
+def test_nodes_are_opened_although_their_drains_ended_under_the_form(server, page):
+    nodes = server.client.nodes
+    add_work_that_never_leaves(server, 0)
+    nodes.drain(node_id(0), NO_DEADLINE)
+    page.goto(f"{server.url}/ui/clients?as=list")
+    click(page, "checkbox", "Select all 1")
+    click(page, "button", "Open 1…")
+
+    nodes.drain(node_id(0), None)
+    expect(main(page).locator("tbody .state")).to_have_text("ineligible")
+    click(page, "button", "Open 1 node")
+
+    expect(page.get_by_role("status")).to_have_text("1 node is eligible.")
+
+
+def test_a_drain_asks_again_when_work_arrives_under_its_form(server, page):
+    server.client.agents.register_batch(make_fleet([0]))
+    page.goto(f"{server.url}/ui/clients/{node_id(0)}")
+    click(page, "button", "Drain…")
+    click(page, "button", "never")
+    expect(submit_button(page)).to_be_enabled()
+
+    server.client.jobs.register(job())
+
+    assert_asks_again(page)
+    expect(form(page)).to_contain_text("1 allocation will leave")
+
+
+@pytest.mark.parametrize("before", ["ineligible", "eligible"])
+def test_stopping_a_drain_leaves_the_node_as_it_was_before(server, page, before):
+    nodes = server.client.nodes
+    add_work_that_never_leaves(server, 0)
+    nodes.set_eligibility(node_id(0), before, reason="bad fan")
+    nodes.drain(node_id(0), NO_DEADLINE, reason="new kernel")
+    page.goto(f"{server.url}/ui/clients/{node_id(0)}")
+
+    click(page, "button", "Stop the drain…")
+    click(page, "button", "Stop draining")
+
+    expect(page.get_by_role("status")).to_contain_text(before)
+    assert nodes.read(node_id(0)).scheduling_eligibility == before
+
+
+def test_a_down_node_is_closed_unless_somebody_has_just_closed_it(server, page):
+    nodes, node = server.client.nodes, server.add_node(Name="web1")
+    server.set_status(node.id, "down")
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+    click(page, "button", "Close to new work…")
+
+    def close_first(route):
+        nodes.set_eligibility(node.id, "ineligible", reason="theirs")
+        route.continue_()
+
+    page.route("**/eligibility*", close_first, times=1)
+    page.get_by_label("Reason").fill("mine")
+    click(page, "button", "Close web1")
+    expect(form(page)).to_contain_text("nothing was done")
+    expect(form(page)).to_contain_text("It is closed already")
+
+    nodes.set_eligibility(node.id, "eligible")
+    click(page, "checkbox", "I agree")
+    click(page, "button", "Close web1")
+    expect(details(page)).to_contain_text("until somebody opens it: mine")
+    click(page, "button", "Undo")
+    until(lambda: nodes.read(node.id).scheduling_eligibility == "eligible")
