@@ -12,7 +12,7 @@ from nodestate.testing import running_cluster
 from nodestate.wire.nodes import DrainSpec
 from tests.agents.hosts import agent, script
 from tests.waiting import until
-from tests.web.driving import assert_accessible, click, details, job, main
+from tests.web.driving import assert_accessible, click, condition, details, job, main
 
 pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 
@@ -149,8 +149,10 @@ def test_a_drain_asks_again_when_work_arrives_under_its_form(server, page):
     expect(form(page)).to_contain_text("1 allocation will leave")
 
 
-@pytest.mark.parametrize("before", ["ineligible", "eligible"])
-def test_stopping_a_drain_leaves_the_node_as_it_was_before(server, page, before):
+@pytest.mark.parametrize(
+    ("before", "words"), [("ineligible", "opens it: bad fan"), ("eligible", "Ready")]
+)
+def test_stopping_a_drain_leaves_the_node_as_it_was_before(server, page, before, words):
     nodes = server.client.nodes
     add_work_that_never_leaves(server, 0)
     nodes.set_eligibility(node_id(0), before, reason="bad fan")
@@ -160,7 +162,7 @@ def test_stopping_a_drain_leaves_the_node_as_it_was_before(server, page, before)
     click(page, "button", "Stop the drain…")
     click(page, "button", "Stop draining")
 
-    expect(page.get_by_role("status")).to_contain_text(before)
+    expect(condition(page)).to_contain_text(words)
     assert nodes.read(node_id(0)).scheduling_eligibility == before
 
 

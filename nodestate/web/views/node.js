@@ -103,6 +103,9 @@ const AVOIDED_WORDS = {
   "read-only": "Its disk is read-only",
 };
 
+const foundItClosed = ({ verb, fields }) =>
+  verb === "began to drain" && !fields.some((one) => one.Name === "SchedulingEligibility");
+
 /** With `at` it shows the node as it was then, and offers no action. */
 export function NodePanel({ id, at }) {
   const now = fleet.nodes.get(id);
@@ -115,7 +118,8 @@ export function NodePanel({ id, at }) {
   // A node keeps only ten events, and an agent that reports `down` leaves none.
   const [inHistory, setInHistory] = useState(null);
   const outage = outageInEvents(record) ?? inHistory;
-  const told = history.lines ?? [];
+  // After a drain that found it closed, the node is closed for the earlier reason.
+  const told = (history.lines ?? []).filter((one) => node?.isDraining || !foundItClosed(one));
   // Why it is closed is in the last change that closed it, unless one has opened it since.
   const turn =
     told.find(({ verb }) =>
