@@ -1,11 +1,11 @@
 """Reads a file's `variable`, `variables` and `locals` blocks, and values given from outside."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from nodestate.hcl.encodings import decode_json
+from nodestate.hcl.encodings import decode_json, encode_json
 from nodestate.hcl.evaluator import Evaluator, check_labels, check_names
 from nodestate.hcl.grammar import parse_body, parse_expression
 from nodestate.hcl.syntax import (
@@ -162,10 +162,55 @@ class _Variables:
                     raise HclError(block.span, summary, detail)
 
 
+def joined_inputs(
+    inputs: Inputs, declared: Container[str]
+) -> tuple[str, dict[str, str]]:
+    """Return one variable file and flags that give the declared variables the same values.
+
+    A job's source has room for no more. The file may set a name only once, so it lacks the values
+    that a later file overrides. Values of other variables are meant for other jobs.
+    """
+    texts: list[str] = []
+    in_files: set[str] = set()
+    for source in reversed(inputs.files):
+        head, assignments = _assignment_texts(source)
+        names = [one for one in assignments if one in declared and one not in in_files]
+        texts.insert(0, head + "".join(assignments[name] for name in names) + "\n")
+        in_files.update(names)
+    environment = {
+        name: text for name, text in inputs.environment.items() if name not in in_files
+    }
+    flags = {**environment, **inputs.flags}
+    return "".join(texts), {name: flags[name] for name in flags if name in declared}
+
+
+def _assignment_texts(source: Source) -> tuple[str, dict[str, str]]:
+    """Split a variable file into what precedes its assignments, and each assignment in HCL."""
+    source = source._replace(text=source.text.removeprefix(BYTE_ORDER_MARK))
+    if _is_json(source.text):
+        values = decode_json(Budget(Span(source, 0, 1)), source.text)
+        return "", {name: f"{name} = {_literal(values[name])}\n" for name in values}
+    arguments = _arguments(parse_body(source))
+    starts = [*(one.span.start for one in arguments), len(source.text)]
+    return source.text[: starts[0]], {
+        one.name: source.text[one.span.start : end]
+        for one, end in zip(arguments, starts[1:], strict=True)
+    }
+
+
+def _literal(value: Value) -> str:
+    """Write a value in HCL: that is JSON, except that `${` and `%{` would begin a template."""
+    return encode_json(value).replace("${", r"\u0024{").replace("%{", r"\u0025{")
+
+
+def _is_json(text: str) -> bool:
+    return text.lstrip().startswith("{")
+
+
 def _assignments(budget: Budget, source: Source) -> list[Argument]:
     """Read a variable file, in HCL or JSON."""
     text = source.text.removeprefix(BYTE_ORDER_MARK)
-    if not text.lstrip().startswith("{"):
+    if not _is_json(text):
         return _arguments(parse_body(source))
     span = Span(source, 0, 1)
     try:

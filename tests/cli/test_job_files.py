@@ -41,6 +41,29 @@ async def test_hcl_variables_from_flags_environment_and_files_have_nomads_preced
     assert job == nomad["CommandLine"]
 
 
+async def test_several_variable_files_are_stored_as_one_that_gives_the_same_job(
+    scripted, run, tmp_path
+):
+    scripted.on("/v1/jobs", Answer(REGISTERED))
+    text = 'variable "n" {}\nvariable "s" {}\nvariable "t" {}\n'
+    text += 'job "web" {\npriority = var.n\nmeta = { s = var.s, t = var.t }\n}\n'
+    (tmp_path / "web.nomad").write_text(text)
+    (tmp_path / "a").write_text('# base\ns = <<END\nold\nEND\nt = ("a") # kept\nn = 2')
+    (tmp_path / "b").write_text(json.dumps({"s": "$${x} %{y} ${z}", "other": 1}))
+    (tmp_path / "c").write_text("n = 3")
+    files = "-var-file a -var-file b -var-file c -hcl2-strict=false"
+
+    await run(f"job run -detach {files} web.nomad", environment={"NOMAD_VAR_n": "1"})
+
+    [sent] = scripted.bodies("/v1/jobs")
+    kept = sent["Submission"]
+    assert kept["Variables"].startswith('# base\nt = ("a") # kept\n')
+    assert not kept["VariableFlags"]
+    (tmp_path / "kept").write_text(kept["Variables"])
+    again = await output(run, "-var-file=kept", "web.nomad")
+    assert (again["Priority"], again["Meta"]) == (3, {"s": "$${x} %{y} ${z}", "t": "a"})
+
+
 async def test_the_source_is_sent_with_the_variables_that_it_declares(
     scripted, run, tmp_path
 ):

@@ -16,7 +16,7 @@ from nodestate.errors import system_reason
 from nodestate.hcl.functions import Function
 from nodestate.hcl.syntax import Source
 from nodestate.hcl.values import Budget, UnsuitableError, Value, as_string, set_of
-from nodestate.hcl.variables import Inputs
+from nodestate.hcl.variables import Inputs, joined_inputs
 from nodestate.jobspec.job_file import read_job_file
 from nodestate.texts import FILE_BYTES_MAX, read_text
 from nodestate.wire.work import SubmissionSent
@@ -45,14 +45,9 @@ def read_hcl_job(
     source = Source("stdin" if path == STANDARD_INPUT else path, text)
     outside = {**_FUNCTIONS, "uuidv4": Function(session.ids.new_id)}
     job, declared = read_job_file(source, inputs, outside)
-    # Unlike Nomad, send a value from -var or the environment only if the job declares that
-    # variable: any other value is meant for another job.
-    given = {**environment, **inputs.flags}
+    variables, flags = joined_inputs(inputs, declared)
     return job, SubmissionSent(
-        source=text,
-        format="hcl2",
-        variable_flags={name: given[name] for name in given if name in declared},
-        variables="".join(f"{one.text}\n" for one in files),
+        source=text, format="hcl2", variable_flags=flags, variables=variables
     )
 
 
