@@ -30,7 +30,9 @@ _NICENESS: Final = 5
 
 def parse(sent: ParseSent) -> object:
     files = [Source("variables.hcl", sent.variables)]
-    inputs = Inputs(files=files, flags=sent.variable_flags or {})
+    inputs = Inputs(
+        files=files, flags=sent.variable_flags or {}, is_strict=sent.strict_variables
+    )
     outside = {"uuidv4": Function(SystemIdSource().new_id)}
     try:
         job, _ = read_job_file(Source("input.hcl", sent.job_hcl), inputs, outside)

@@ -1,6 +1,6 @@
 """Jobs: register, stop, purge, revert and scale, each with its evaluation in one entry."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from msgspec import UNSET
@@ -85,6 +85,7 @@ from nodestate.model.versions import (
 )
 
 _TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"
+_NO_GROUP: Final = 'task group "{}" specified for scaling does not exist in job'
 _SERVER_FIELDS: Final = {
     "status": JobStatus.PENDING,
     "status_description": "",
@@ -496,14 +497,14 @@ def decide_revert_job(
     As in any registration, a specification equal to the current one normally makes no new
     version. Refused for an unknown job, for the current version or one that is not in the job's
     history, and if `prior_version` is given and is not the current version. Also refused if that
-    version's node pool is gone, or if it has a `namespace_fault`.
+    version's node pool is gone, if it has a `namespace_fault`, or if a count is out of bounds.
     """
     job = state.job(command.key)
     if job is None:
         return _no_job(command.key)
     if command.version == job.version:
         return Refused(RefusalCode.INVALID, "can't revert to current version")
-    earlier = _find_version(state, command.key, command.version)
+    earlier = scaled_version(state, command.key, command.version, command.counts or {})
     if isinstance(earlier, Refused):
         return earlier
     if command.prior_version not in (None, job.version):
@@ -520,6 +521,27 @@ def decide_revert_job(
     events = _register(state, sent, AppliedEntry(index, command.at_ns, command.seed))
     events += decide_same_source(state, earlier, events)
     return _job_decision(job, events, index)
+
+
+def scaled_version(
+    state: State, key: JobKey, number: int, counts: Mapping[str, int]
+) -> Job | Refused:
+    """Return a kept version of a job, with other counts for the groups that `counts` names."""
+    version = _find_version(state, key, number)
+    if isinstance(version, Refused):
+        return version
+    groups = tuple(
+        replace(one, count=counts.get(one.name, one.count))
+        for one in version.task_groups
+    )
+    scaled = replace(version, task_groups=groups)
+    for name in sorted(counts):
+        group = scaled.group(name)
+        if group is None:
+            return Refused(RefusalCode.INVALID, _NO_GROUP.format(name))
+        if fault := next(_count_faults(scaled, group, group.count), ""):
+            return Refused(RefusalCode.INVALID, fault)
+    return scaled
 
 
 def reverted_to(state: State, job: Job, earlier: Job) -> Job | Refused:
@@ -610,10 +632,7 @@ def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | 
         return _no_job(command.key)
     group = job.group(command.group)
     if group is None:
-        return Refused(
-            RefusalCode.INVALID,
-            f'task group "{command.group}" specified for scaling does not exist in job',
-        )
+        return Refused(RefusalCode.INVALID, _NO_GROUP.format(command.group))
     event = ScalingEvent(
         time=command.at_ns,
         count=command.count,
@@ -658,9 +677,7 @@ def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | 
     return _job_decision(job, events, index)
 
 
-def _scaling_faults(
-    state: State, job: Job, group: TaskGroup, count: int
-) -> Iterator[str]:
+def _count_faults(job: Job, group: TaskGroup, count: int) -> Iterator[str]:
     if count < 0:
         yield "scaling action count can't be negative"
     if job.type.is_daemon and count > 1:
@@ -673,6 +690,12 @@ def _scaling_faults(
     total = count + sum(one.count for one in job.task_groups if one is not group)
     if total > JOB_COUNT_MAX:
         yield _TOO_MANY.format(total)
+
+
+def _scaling_faults(
+    state: State, job: Job, group: TaskGroup, count: int
+) -> Iterator[str]:
+    yield from _count_faults(job, group, count)
     deployment = state.latest_deployment(job.key)
     # A job without an update block has deployments by default. They must not block scaling,
     # because the programs that scale such a job do not expect any.

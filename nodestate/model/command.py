@@ -664,6 +664,8 @@ class RevertJob(_Command, frozen=True, kw_only=True, tag="job.revert"):
     version: int
     seed: bytes
     prior_version: int | None = None
+    counts: Annotated[dict[str, int] | None, Since(13)] = None
+    """By group, the counts that replace those of that version."""
 
 
 class SetJobStability(_Command, frozen=True, kw_only=True, tag="job.stable"):

@@ -66,13 +66,17 @@ class HealthSent(DeploymentSent, frozen=True, kw_only=True):
 
 
 class RevertSent(Record, frozen=True, kw_only=True):
-    """The required `JobVersion` to revert to, and optionally the expected current version."""
+    """The required `JobVersion` to revert to, and optionally the expected current version.
+
+    `Counts` replaces that version's counts, by group.
+    """
 
     decisive_key: ClassVar[str] = "JobVersion"
 
     job_id: str = ""
     job_version: int | None = None
     enforce_prior_version: int | None = None
+    counts: dict[str, int] | None = None
     namespace: str = ""
 
 

@@ -245,9 +245,11 @@ class ValidationSent(Record, frozen=True, kw_only=True):
 
 
 class PlanSent(Record, frozen=True, kw_only=True):
-    """A job to plan in a dry run."""
+    """A `Job` to plan in a dry run, or else a kept `JobVersion` to run, with `Counts` by group."""
 
     job: Opaque = None
+    job_version: int | None = None
+    counts: dict[str, int] | None = None
     diff: bool = False
     namespace: str = ""
 

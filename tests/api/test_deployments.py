@@ -308,6 +308,41 @@ async def test_a_revert_needs_the_right_to_mount_the_old_versions_volumes(guarde
     assert (await guarded.put(path, KINDS["write"], body)).status == 200
 
 
+async def test_a_revert_keeps_counts_but_sets_others_only_with_the_right_to_scale(
+    guarded,
+):
+    await register(guarded, service("1", count=2))
+    await register(guarded, service("2", count=6))
+    reverter = guarded.may(jobs='namespace "team" { capabilities = ["revert-job"] }')
+
+    async def revert(secret, **counts):
+        body = {"JobID": "web", "JobVersion": 0, "Counts": counts}
+        answer = await guarded.put(f"/v1/job/web/revert{IN_TEAM}", secret, body)
+        (group,) = guarded.api.replica.state().jobs["team", "web"].task_groups
+        return answer.status, group.count
+
+    assert await revert(reverter, grp=7) == (403, 6)
+    assert await revert(KINDS["write"], grp=-1) == (400, 6)
+    assert await revert(KINDS["write"], other=1) == (400, 6)
+    assert await revert(reverter, grp=6) == (200, 6)
+    assert await revert(KINDS["write"], grp=7) == (200, 7)
+
+
+async def test_the_plan_of_a_kept_version_needs_the_rights_to_plan_and_to_read(guarded):
+    await register(guarded, service())
+
+    for grant, status in (
+        (["plan-job"], 403),
+        (["read-job"], 403),
+        (["plan-job", "read-job"], 200),
+    ):
+        rules = f'namespace "team" {{ capabilities = {json.dumps(grant)} }}'
+        answer = await guarded.put(
+            f"/v1/job/web/plan{IN_TEAM}", guarded.may(jobs=rules), {"JobVersion": 0}
+        )
+        assert answer.status == status
+
+
 async def test_search_finds_only_deployments_that_may_be_read(guarded):
     await register(guarded, service())
     id_ = deployment_id(guarded)

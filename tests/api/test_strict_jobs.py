@@ -104,6 +104,22 @@ async def test_an_old_version_is_placed_sent_again_and_scaled(api, group, part):
     assert await named_by_doctor(api) == ["web"]
 
 
+async def test_an_old_version_is_planned_and_reverted_to_with_another_count(api):
+    await add_agent(api)
+    store_old(api, TaskGroups=groups(**UNMET[0][0]))
+    await submit(api, TaskGroups=groups(Count=0))
+    schedule(api)
+    (group,) = stored(api).task_groups
+    body = {"JobVersion": 0, "Counts": {group.name: 2}}
+
+    planned = (await api.put("/v1/job/web/plan", body)).json
+    await api.put("/v1/job/web/revert", body | {"JobID": "web"})
+
+    assert planned["Annotations"]["DesiredTGUpdates"][group.name]["Place"] == 2
+    assert not planned["FailedTGAllocs"]
+    assert (stored(api).strict, stored(api).task_groups[0].count) == (UNSET, 2)
+
+
 async def test_an_old_version_with_a_fault_can_be_started_but_not_changed(api):
     task = {"Env": {"P": "${secret.db.password}"}, "Services": [{"Colour": "red"}]}
     store_old(api, TaskGroups=groups(task))

@@ -15,7 +15,9 @@ from nodestate.acl.policies import (
     READ_JOB,
     REGISTER_JOB,
     REVERT_JOB,
+    SCALE_JOB,
     STABLE_JOB,
+    SUBMIT_JOB,
     Capability,
 )
 from nodestate.api import job_sources, request
@@ -44,10 +46,15 @@ from nodestate.calls.problems import Problem, ProblemError, refused
 from nodestate.calls.waiting import wait_until_fresh
 from nodestate.clock import in_slices
 from nodestate.errors import PermissionDeniedError, RequestError
-from nodestate.fsm.jobs import decide_register_job
+from nodestate.fsm.evaluations import AppliedEntry
+from nodestate.fsm.jobs import (
+    decide_register_job,
+    decide_version,
+    reverted_to,
+    scaled_version,
+)
 from nodestate.fsm.namespaces import has_namespace, namespace_fault
 from nodestate.fsm.node_pools import place_in_pool
-from nodestate.fsm.state import State
 from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.rules import OversizedJobError, check_counts
 from nodestate.jobspec.submission import Submission, read_submission, warnings_text
@@ -87,6 +94,7 @@ from nodestate.wire.work import (
 OTHER_JOB: Final = "Job ID does not match name"
 NO_ID_IN_BODY: Final = "JobID must be specified"
 OTHER_ID_IN_BODY: Final = "Job ID does not match"
+JOB_AND_VERSION: Final = "send either Job, or JobVersion with optional Counts"
 OTHER_EVALUATION: Final = "JobID not same as job name"
 WRONG_PRIORITY: Final = "Eval priority must be between 1 and 100 inclusively"
 NO_EVALUATION_JOB: Final = "Job ID must be specified"
@@ -419,7 +427,7 @@ async def revert_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/revert`.
 
     The checks of a registration apply too: `RejectJobRegistration`, and the permissions for the old
-    version's host volumes.
+    version's host volumes. `Counts` other than the current ones need the permission to scale.
     """
     sent, backend = call.decoded(RevertSent), call.backend
     number = _named_version(call, sent)
@@ -430,12 +438,22 @@ async def revert_job(call: HttpCall) -> Reply:
             if version.version == number:
                 _check_volumes(asking, version)
 
+    def check_scaling(asking: HttpCall) -> None:
+        job = backend.view.state().job(key)
+        current = {one.name: one.count for one in job.task_groups} if job else {}
+        is_kept = (sent.counts or {}).items() <= current.items()
+        may_scale = asking.may(SCALE_JOB, key[0]) or asking.may(SUBMIT_JOB, key[0])
+        if not (is_kept or may_scale):
+            raise PermissionDeniedError(need_name(SCALE_JOB))
+
     await authorize_if(call, check_open)
     await authorize_if(call, check_volumes)
+    await authorize_if(call, check_scaling)
     command = RevertJob(
         key=key,
         version=number,
         prior_version=sent.enforce_prior_version,
+        counts=sent.counts or None,
         at_ns=backend.clock.now_ns(),
         seed=backend.ids.new_seed(),
     )
@@ -476,10 +494,17 @@ async def plan_job(call: HttpCall) -> Reply:
     options = call.read_options()
     call.take_namespace(sent.namespace)
     await wait_until_fresh(call, options)
-    submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
-    job, warnings = submission.job, _warnings_before_registration(call, submission)
+    if sent.job is None and sent.job_version is not None:
+        proposed = await _proposed_version(call, sent.job_version, sent.counts or {})
+        warnings = warnings_text(call.warnings)
+    elif sent.job_version is not None or sent.counts:
+        raise RequestError(JOB_AND_VERSION)
+    else:
+        submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
+        proposed = _proposed(call, submission.job)
+        warnings = _warnings_before_registration(call, submission)
     with call.backend.limit("dry runs", "DRY_RUNS_MAX", DRY_RUNS_MAX):
-        return await _plan(call, job, warnings, shows_diff=sent.diff)
+        return await _plan(call, proposed, warnings, shows_diff=sent.diff)
 
 
 async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) -> Reply:
@@ -488,22 +513,15 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
     state = backend.view.state()
     now_ns = backend.clock.now_ns()
     known = state.job(job.key)
-    needs_namespace = backend.config.namespaces_required
-    command = RegisterJob(
-        job=job, at_ns=now_ns, seed=b"", needs_namespace=needs_namespace
-    )
-    proposed = _proposed(state, command, index + 1)
     roster = Roster(state, job.key)
     with JobViews().open(state, job.key) as view:
-        work = dry_run(view, proposed, index, now_ns, roster, backend.node_order)
+        work = dry_run(view, job, index, now_ns, roster, backend.node_order)
         found = await in_slices(work, backend.clock)
-        later = forecast(
-            view, proposed, found, index, now_ns, roster, backend.node_order
-        )
+        later = forecast(view, job, found, index, now_ns, roster, backend.node_order)
         rollout = await in_slices(later, backend.clock)
     diff = None
     if shows_diff:
-        compared = compare_jobs(known, proposed, found.changes)
+        compared = compare_jobs(known, job, found.changes)
         diff = await in_slices(compared, backend.clock)
     launch = await in_slices(next_launch(job, now_ns), backend.clock)
     known_index = 0 if known is None else known.job_modify_index
@@ -525,9 +543,38 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
     return call.json(planned, headers=index_line(known_index))
 
 
-def _proposed(state: State, command: RegisterJob, index: int) -> Job:
+async def _proposed_version(call: HttpCall, number: int, counts: dict[str, int]) -> Job:
+    """Return the job as it would be stored to start, scale or revert to a kept version.
+
+    Sending that version as `Job` would not do: it would be checked and run by today's rules, but a
+    version that is not `Job.strict` goes on as before.
+    """
+    for capability in (PLAN_JOB, READ_JOB):
+        await _permit_in(call, request.read_namespace(call.query), capability)
+    view, key = call.backend.view, key_of(call)
+    state = view.state()
+    version = scaled_version(state, key, number, counts)
+    if isinstance(version, Job):
+        version = reverted_to(state, state.jobs[key], replace(version, stop=False))
+    if isinstance(version, Refused):
+        raise refused(version)
+    entry = AppliedEntry(view.applied_index() + 1, call.backend.clock.now_ns(), b"")
+    registered, *_ = decide_version(state, version, entry)
+    assert isinstance(registered, JobRegistered)
+    return registered.job
+
+
+def _proposed(call: HttpCall, job: Job) -> Job:
     """Return the job as registration would store it, or raise the refusal."""
-    decided = decide_register_job(state, command, index)
+    backend = call.backend
+    state = backend.view.state()
+    command = RegisterJob(
+        job=job,
+        at_ns=backend.clock.now_ns(),
+        seed=b"",
+        needs_namespace=backend.config.namespaces_required,
+    )
+    decided = decide_register_job(state, command, backend.view.applied_index() + 1)
     if isinstance(decided, Refused):
         raise refused(decided)
     for event in decided.events:
