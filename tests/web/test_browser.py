@@ -874,6 +874,7 @@ def test_a_bad_job_version_is_inspected_failed_and_reverted_and_the_job_scaled(
     expect(details(page)).to_contain_text("successful, of version 2")
     click(page, "button", "Scale…")
     page.get_by_label("Count").fill("3")
+    expect(page.locator("form ins")).to_have_text("3")
     page.keyboard.press("Enter")
     expect(main(page)).to_contain_text("3 allocations run")
     (group,) = server.client.jobs.read("a/web").task_groups

@@ -97,16 +97,17 @@ def test_the_editor_points_at_errors_and_then_plans_and_runs_the_fixed_job(
 
     field(page).fill(SHOP.replace("count = 1", "count = -1"))
     plan(page, "count can't be negative")
-    text = SHOP.replace("count = 1", "count = 2\nupdate { min_healthy_time = 30 }")
+    update = 'update {\nmin_healthy_time = "30ms"\nmax_parallel = 3\n}'
+    text = SHOP.replace("count = 1", f"count = 2\n{update}")
     field(page).fill(text)
     plan(page, "2 allocations would have no place")
     expect(plan_of(page).locator("dd")).to_have_text(re.compile("^Start 2 allocations"))
-    expect(plan_of(page).locator(".warning").first).to_contain_text("min_healthy_time")
+    expect(plan_of(page).locator(".warning").first).to_contain_text("parallel")
     page.get_by_text("All its fields").click()
     while (more := plan_of(page).locator(".more")).count():
         more.click()
     expect(page.locator("p:has-text('MinHealthyTime') + code")).to_contain_text(
-        ["30ns"]
+        ["30ms"]
     )
     expect(page.locator("p:has-text('KillTimeout') + code")).to_have_text("5s")
     assert_shown_well(page)
@@ -305,10 +306,10 @@ def test_start_and_purge_are_refused_if_the_job_changed_since_it_was_shown(
     page.goto(f"{server.url}/ui/jobs/web")
 
     button(page, "Start…").click()
-    expect(main(page)).to_contain_text("It runs as before: 1 of main.")
+    expect(main(page)).to_contain_text("1 allocation would have no place")
     client.jobs.register(job(count=2))
-    button(page, "Start web").click()
-    expect(main(page)).to_contain_text("has changed meanwhile")
+    expect(main(page)).to_contain_text("web was started meanwhile")
+    expect(button(page, "Start web")).to_be_disabled()
     button(page, "Cancel").click()
     expect(button(page, "Purge…")).to_be_hidden()
     expect(button(page, "Stop…")).to_be_visible()
@@ -316,9 +317,10 @@ def test_start_and_purge_are_refused_if_the_job_changed_since_it_was_shown(
 
     button(page, "Purge…").click()
     client.jobs.register(job())
-    button(page, "Purge web").click()
     expect(main(page)).to_contain_text("web was started meanwhile")
+    expect(button(page, "Purge web")).to_be_disabled()
     client.jobs.stop("web")
+    page.get_by_label("I agree to what it says now").check()
     button(page, "Purge web").click()
     expect(headline(page)).to_have_text("No job has been registered")
 
@@ -337,7 +339,7 @@ def test_scaling_is_refused_if_the_count_shown_is_from_an_old_replica(server, pa
     page.get_by_role("spinbutton").fill("2")
     button(page, "Scale main from 1 to 2").click()
 
-    expect(main(page)).to_contain_text("main was changed meanwhile")
+    expect(main(page)).to_contain_text("The job has changed meanwhile")
     assert client.jobs.read("web").task_groups[0].count == 4
 
 

@@ -11,6 +11,7 @@ const SERVER_FIELDS = `Status StatusDescription Stable Stop Version SubmitTime C
 /** The servers keep these blocks as they were sent: without its nulls, one is another. */
 const OPAQUE_BLOCKS = ["Config", "Connect", "CSIPluginConfig", "Policy", "Vault"];
 
+export const JOB_CHANGED = "The job has changed meanwhile, so nothing was done.";
 export const EMPTY_FILE = { text: "", variables: "", flags: {} };
 export const isJson = (text) => /^\s*\{/.test(text);
 const pathOf = (name) => `/v1/job/${encodeURIComponent(name)}`;
@@ -72,6 +73,17 @@ export async function openJob({ name, namespace, version }, asJson) {
   return { current, file: { ...EMPTY_FILE, text } };
 }
 
+/** Whether two versions of a job differ in no more than their counts, and being stopped. */
+export function haveSameTasks(one, other) {
+  const textOf = (job) =>
+    JSON.stringify({
+      ...job,
+      ...Object.fromEntries(SERVER_FIELDS.map((key) => [key, null])),
+      TaskGroups: job.TaskGroups.map((group) => ({ ...group, Count: 0, Scaling: null })),
+    });
+  return textOf(one) === textOf(other);
+}
+
 function withoutNulls(value) {
   if (Array.isArray(value)) return value.map(withoutNulls);
   if (value?.constructor !== Object) return value;
@@ -118,9 +130,10 @@ function parseJson(text) {
   return valueIn(sent, "Job") ?? sent;
 }
 
-async function parse({ text, variables, flags }, namespace) {
+/** With `isStrict`, as for `job run`, a value for an undeclared variable is an error. */
+async function parse({ text, variables, flags }, namespace, isStrict = false) {
   if (isJson(text)) return parseJson(text);
-  const body = { JobHCL: text, Variables: variables, VariableFlags: flags };
+  const body = { JobHCL: text, Variables: variables, VariableFlags: flags, StrictVariables: isStrict };
   try {
     return await ask("/v1/jobs/parse", { namespace }, body);
   } catch (error) {
@@ -170,7 +183,7 @@ async function scaledGroups(job, current, choices) {
 
 /** Plan a file. `fallback` is the namespace of a job that names none. */
 export async function planFile(file, fallback, choices) {
-  const job = await parse(file, fallback);
+  const job = await parse(file, fallback, true);
   const name = valueIn(job, "ID");
   if (!name || typeof name !== "string") throw new Error("The job has no ID.");
   const namespace = String(valueIn(job, "Namespace") || fallback);
@@ -189,22 +202,35 @@ export async function planFile(file, fallback, choices) {
   return { file, job, name, namespace, key, current, scaled, answer };
 }
 
+/** Plan to run a kept version of a job, with other `counts` by group. */
+export const planVersion = ({ name, namespace }, version, counts) =>
+  ask(
+    `${pathOf(name)}/plan`,
+    { namespace },
+    { JobVersion: version, Counts: counts, Diff: true },
+  );
+
+/** Write with a `body` that names the job's index or version, which must not have changed. */
+export async function writeUnlessChanged(path, body, namespace, reason) {
+  try {
+    await write(path, body, { query: { namespace }, reason });
+  } catch (error) {
+    if (!/enforcing (job modify index|version)/i.test(error.message)) throw error;
+    throw Object.assign(new Error(JOB_CHANGED), {
+      isConflict: true,
+    });
+  }
+}
+
 /** Register a job, unless it has changed since it had the `index`; 0 is for a new job. */
-async function register(job, namespace, index, submission, reason) {
+function register(job, namespace, index, submission, reason) {
   const body = {
     Job: job,
     EnforceIndex: true,
     JobModifyIndex: index,
     Submission: submission,
   };
-  try {
-    await write("/v1/jobs", body, { query: { namespace }, reason });
-  } catch (error) {
-    if (!error.message.includes("Enforcing job modify index")) throw error;
-    throw Object.assign(new Error("The job has changed meanwhile, so nothing was done."), {
-      isConflict: true,
-    });
-  }
+  return writeUnlessChanged("/v1/jobs", body, namespace, reason);
 }
 
 export function runPlan({ file, job, namespace, answer }, reason) {

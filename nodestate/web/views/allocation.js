@@ -252,12 +252,19 @@ function useTask(record) {
   return [task === all ? "" : task, tasks.length > 1 && field];
 }
 
+function endedText(record) {
+  const allocation = toAllocation(record);
+  const goesOn = isLive(allocation) && allocation.isWanted;
+  return !goesOn && `${record.Name} has ended or was stopped meanwhile.`;
+}
+
 function RestartForm({ record, onClose }) {
   const [task, field] = useTask(record);
   const name = task || record.Name;
   return html`
     <${ActionForm}
       submit="Restart ${name}"
+      obstacle=${endedText(record)}
       run=${() => tellAgent(`/v1/client/allocation/${record.ID}/restart`, { TaskName: task })}
       done="${name} is restarted."
       onClose=${onClose}
@@ -275,6 +282,7 @@ function SignalForm({ record, onClose }) {
   return html`
     <${ActionForm}
       submit="Send ${signal} to ${task || record.Name}"
+      obstacle=${endedText(record)}
       run=${() => tellAgent(`/v1/client/allocation/${record.ID}/signal`, body)}
       done="${signal} is sent."
       onClose=${onClose}
@@ -292,16 +300,40 @@ function SignalForm({ record, onClose }) {
   `;
 }
 
+/** What takes the place of an allocation that is stopped. */
+function successorText(record) {
+  const deployment = fleet.deployments.get(toAllocation(record).jobKey);
+  const group = deployment?.TaskGroups?.[record.TaskGroup];
+  const isFailed = deployment?.Status === "failed";
+  if (isFailed && record.DeploymentStatus?.Canary) {
+    return "It stops. As its deployment has failed, no new canary is placed.";
+  }
+  const place = record.Job?.Type.startsWith("sys") ? "on the same node" : "where there is room";
+  const text = `It stops here, and a new one is placed ${place}.`;
+  // While canaries await promotion, a replacement keeps its predecessor's version.
+  const keepsVersion = !group || (group.DesiredCanaries > 0 && !group.Promoted);
+  if (keepsVersion || deployment.JobVersion <= record.Job?.Version) return text;
+  const verdict = isFailed ? ", whose deployment has failed" : "";
+  return `${text} The new one runs version ${deployment.JobVersion}${verdict}.`;
+}
+
 function ReplaceForm({ record, onClose }) {
+  const effect = successorText(record);
+  const warning =
+    record.ClientStatus === "unknown" &&
+    "Its node is disconnected, so it may run on beside the new one until the node returns.";
   return html`
     <${ActionForm}
       submit="Stop ${record.Name}"
+      consent=${join([effect, warning])}
+      obstacle=${endedText(record)}
       reasonHint="it hangs"
       run=${(reason) => write(`/v1/allocation/${record.ID}/stop`, undefined, { reason })}
       done="${record.Name} is being replaced."
       onClose=${onClose}
     >
-      <p>It stops here, and a new one is placed where there is room.</p>
+      <p>${effect}</p>
+      ${warning && html`<p class="is-down">${warning}</p>`}
     <//>
   `;
 }

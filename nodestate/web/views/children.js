@@ -73,17 +73,19 @@ export function Children({ job }) {
   `;
 }
 
-export function LaunchForm({ job, onClose }) {
+export function LaunchForm({ job, record, onClose }) {
   const options = { query: { namespace: job.namespace } };
   return html`
     <${ActionForm}
       submit="Launch ${job.name}"
+      consent=${String(record.JobModifyIndex)}
+      obstacle=${record.Stop && `${job.name} was stopped meanwhile.`}
       reasonHint="last night's run failed"
       run=${(reason) => write(`${job.path}/periodic/force`, undefined, { ...options, reason })}
       done="${job.name} is launched."
       onClose=${onClose}
     >
-      <p>A child starts now, even if another still runs. The schedule stays as it is.</p>
+      <p>A child of version ${record.Version} starts now, even if another still runs. The schedule stays as it is.</p>
     <//>
   `;
 }
@@ -93,13 +95,15 @@ export function DispatchForm({ job, record, onClose }) {
     Payload: rule,
     MetaRequired: required,
     MetaOptional: optional,
-  } = record.ParameterizedJob;
+  } = record.ParameterizedJob ?? {};
   const [meta] = useState(new Map());
   const [text, setText] = useState("");
   const [file, setFile] = useState();
 
   async function dispatch() {
-    const payload = file ?? new Blob([text]);
+    // The job may have changed since the user typed: send only the fields that are shown.
+    const payload = rule === "forbidden" ? new Blob() : (file ?? new Blob([text]));
+    const keys = [...(required ?? []), ...(optional ?? [])].filter((key) => meta.get(key));
     if (payload.size > PAYLOAD_BYTES_MAX) {
       throw new Error(
         `The payload has ${bytes(payload.size)}; at most ${bytes(PAYLOAD_BYTES_MAX)} are allowed.`,
@@ -107,7 +111,7 @@ export function DispatchForm({ job, record, onClose }) {
     }
     const content = new Uint8Array(await payload.arrayBuffer());
     const body = {
-      Meta: Object.fromEntries([...meta].filter(([, value]) => value)),
+      Meta: Object.fromEntries(keys.map((key) => [key, meta.get(key)])),
       Payload: btoa(String.fromCharCode(...content)),
     };
     await write(`${job.path}/dispatch`, body, { query: { namespace: job.namespace } });
@@ -117,6 +121,7 @@ export function DispatchForm({ job, record, onClose }) {
       ${key}${isRequired ? "" : " (optional)"}
       <input
         required=${isRequired}
+        value=${meta.get(key) ?? ""}
         placeholder=${isRequired ? null : record.Meta?.[key]}
         onInput=${(event) => meta.set(key, event.target.value)}
       />
@@ -130,6 +135,7 @@ export function DispatchForm({ job, record, onClose }) {
         spellcheck=${false}
         required=${rule === "required"}
         disabled=${Boolean(file)}
+        value=${text}
         onInput=${(event) => setText(event.target.value)}
       />
     </label>
@@ -142,11 +148,13 @@ export function DispatchForm({ job, record, onClose }) {
   return html`
     <${ActionForm}
       submit="Dispatch ${job.name}"
+      consent=${String(record.JobModifyIndex)}
+      obstacle=${record.Stop && `${job.name} was stopped meanwhile.`}
       run=${dispatch}
       done="${job.name} is dispatched."
       onClose=${onClose}
     >
-      <p>A child of this job starts now.</p>
+      <p>A child of version ${record.Version} starts now.</p>
       ${(required ?? []).map((key) => field(key, true))}
       ${(optional ?? []).map((key) => field(key, false))}
       ${rule !== "forbidden" && payloadFields}

@@ -1,5 +1,6 @@
 // A text area for code: it has line numbers, and marks the line of a fault.
 import { html, useLayoutEffect, useMemo, useRef } from "../html.js";
+import { asInTextArea, withEdit } from "../line-ends.js";
 
 /** A new line begins with the indent of the one before. */
 function keepIndent(event) {
@@ -16,7 +17,8 @@ function keepIndent(event) {
 /** `fault` is `{line, message}`; a new one takes the focus to its line. */
 export function CodeField({ label, value, placeholder, fault, onInput }) {
   const [area, backdrop] = [useRef(), useRef()];
-  const count = useMemo(() => value.split("\n").length, [value]);
+  const shown = useMemo(() => asInTextArea(value), [value]);
+  const count = useMemo(() => shown.split("\n").length, [shown]);
   const numbers = useMemo(
     () => Array.from({ length: count }, (_, position) => position + 1).join("\n"),
     [count],
@@ -25,7 +27,7 @@ export function CodeField({ label, value, placeholder, fault, onInput }) {
   useLayoutEffect(() => {
     if (!fault) return;
     const field = area.current;
-    const before = value.split("\n", fault.line - 1);
+    const before = shown.split("\n", fault.line - 1);
     const start = before.join("").length + before.length;
     field.setSelectionRange(start, start);
     field.focus();
@@ -49,8 +51,8 @@ export function CodeField({ label, value, placeholder, fault, onInput }) {
         spellcheck=${false}
         autocapitalize="off"
         autocomplete="off"
-        value=${value}
-        onInput=${(event) => onInput(event.target.value)}
+        value=${shown}
+        onInput=${(event) => onInput(withEdit(value, event.target.value))}
         onKeyDown=${keepIndent}
         onScroll=${follow}
       />

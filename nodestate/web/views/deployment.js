@@ -106,15 +106,20 @@ const change = ({ ID: id, Namespace: namespace }, verb, reason, body) =>
   });
 
 function PromoteForm({ deployment, onClose }) {
+  const effect =
+    deployment.Status === "paused"
+      ? "The other allocations are replaced with this version once the deployment is resumed."
+      : "The other allocations are replaced with this version.";
   return html`
     <${ActionForm}
       submit="Promote version ${deployment.JobVersion}"
+      consent=${effect}
       reasonHint="the canary looks fine"
       run=${(reason) => change(deployment, "promote", reason, { All: true })}
       done="The canaries are promoted."
       onClose=${onClose}
     >
-      <p>The other allocations are replaced with this version.</p>
+      <p>${effect}</p>
     <//>
   `;
 }
@@ -137,13 +142,31 @@ function PauseForm({ deployment, onClose }) {
   `;
 }
 
+/** What failing a deployment does; null until the job's versions are read. */
+function useFailureText(deployment) {
+  const { JobID: name, Namespace: namespace, JobVersion: version } = deployment;
+  const reverts = groupsOf(deployment).some((group) => group.AutoRevert);
+  const { record, error } = useRecord(
+    reverts && `/v1/job/${encodeURIComponent(name)}/versions`,
+    { namespace },
+    fleet.jobs.get(`${name}@${namespace}`)?.index,
+  );
+  if (reverts && !record && !error) return null;
+  if (error) return "The job goes back to its latest stable version, if it has one.";
+  const stable = record?.Versions.find((one) => one.Stable);
+  if (!stable || stable.Version === version) {
+    return "Nothing more is replaced. The job keeps this version until you revert it.";
+  }
+  const counts = stable.TaskGroups.map((one) => `${number(one.Count)} of ${one.Name}`);
+  return `The job goes back to version ${stable.Version}, which is stable: ${join(counts)}.`;
+}
+
 function FailForm({ deployment, onClose }) {
-  const effect = groupsOf(deployment).some((group) => group.AutoRevert)
-    ? "The job goes back to its latest stable version, if it has one."
-    : "Nothing more is replaced. The job keeps this version until you revert it.";
+  const effect = useFailureText(deployment);
   return html`
     <${ActionForm}
       submit="Fail version ${deployment.JobVersion}"
+      consent=${effect}
       reasonHint="errors in the canary"
       run=${(reason) => change(deployment, "fail", reason)}
       done="The deployment has failed."

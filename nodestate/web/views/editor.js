@@ -1,7 +1,7 @@
 // `/ui/jobs/run`: write a job, or with `?edit=` change one; plan it; run the plan.
 import { bytes } from "../format.js";
 import { html, useEffect, useRef } from "../html.js";
-import { useStyle } from "../lazy.js";
+import { asInTextArea, withEdit } from "../line-ends.js";
 import { readUntil, sleep } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
 import { EMPTY_FILE, isJson, openJob, planFile, runPlan } from "../live/jobfiles.js";
@@ -11,8 +11,6 @@ import { address, go, jobLink, route, splitKey } from "../route.js";
 import { CodeField } from "./code.js";
 import { Blank, Heading, Select } from "./parts.js";
 import { Plan } from "./plan.js";
-
-useStyle("editor");
 
 const EXAMPLES = ["service", "batch", "system", "sysbatch", "short"];
 const FILE_BYTES_MAX = 1_000_000;
@@ -44,12 +42,7 @@ function change(draft, changes) {
 /** Put another file into the editor. What the user wrote can be brought back. */
 function load(draft, file, base = draft.base) {
   if (isChanged(draft)) draft.replaced = { file: draft.file, base: draft.base };
-  // A text area has no other line ends.
-  const [text, variables] = [file.text, file.variables].map((one) =>
-    one.replace(/\r\n?/g, "\n"),
-  );
-  const loaded = { ...file, text, variables };
-  change(draft, { file: loaded, loaded, base, plan: null, problem: null });
+  change(draft, { file, loaded: file, base, plan: null, problem: null });
 }
 
 /** Do one thing at a time, and keep what went wrong. */
@@ -298,8 +291,8 @@ function Variables({ file, fault, edit }) {
       <textarea
         aria-label="-var ${name}"
         spellcheck=${false}
-        value=${value}
-        onInput=${({ target }) => edit({ flags: { ...file.flags, [name]: target.value } })}
+        value=${asInTextArea(value)}
+        onInput=${({ target }) => edit({ flags: { ...file.flags, [name]: withEdit(value, target.value) } })}
       />
       <button
         class="icon"

@@ -1,6 +1,6 @@
 // A job's page: its frame, its facts, and what changes the job as a whole.
 import { capitalize, join, number, plural, shortId, when } from "../format.js";
-import { html, useMemo, useState } from "../html.js";
+import { html, useMemo } from "../html.js";
 import { lazy } from "../lazy.js";
 import { CURRENT, read, write } from "../live/api.js";
 import {
@@ -15,7 +15,7 @@ import {
   whyUnplaced,
   workOf,
 } from "../live/fleet.js";
-import { startJob } from "../live/jobfiles.js";
+import { JOB_CHANGED } from "../live/jobfiles.js";
 import { may } from "../live/session.js";
 import { groupNodes } from "../map/layout.js";
 import { FleetMap } from "../map/map.js";
@@ -28,7 +28,6 @@ import { Deployment, isActive } from "./deployment.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
 import {
   Blank,
-  Choice,
   Facts,
   Heading,
   Paged,
@@ -38,6 +37,7 @@ import {
   useRecord,
 } from "./parts.js";
 import { failingText, useFailingServices } from "./overview.js";
+import { isFinishedChild, ScaleForm, StartForm } from "./rollout.js";
 import { JobServices } from "./services.js";
 import { actionsOf, hasShell, ShellButton, shellTasks } from "./shell-button.js";
 import { Table } from "./table.js";
@@ -108,7 +108,7 @@ function Job({ job: short, tab }) {
   const Part = TABS.get(tab);
   const mayChange = (...rights) =>
     !job.isStopped && may.inNamespace(job.namespace, ...rights);
-  const isScalable = !job.spawns && !job.type.startsWith("sys");
+  const isScalable = !job.spawns && !job.type.startsWith("sys") && !isFinishedChild(job);
   // A start is tied to the record, which is read a moment after the event.
   const mayIfStopped = (right) => record?.Stop && may.inNamespace(job.namespace, right);
   const actions = [
@@ -149,20 +149,43 @@ function Job({ job: short, tab }) {
   `;
 }
 
+/** The allocations that were told to stop, and whose nodes have not reported their end. */
+const endingOf = (job) => allocationsOf(job.key).filter((one) => !one.isWanted && isLive(one));
+
+/** Whether an allocation may run on a node that the servers cannot tell anything. */
+function isOutOfReach(allocation) {
+  const { status, nodeId } = allocation;
+  const nodeStatus = fleet.nodes.get(nodeId)?.status;
+  if (status === "lost") return nodeStatus !== "ready";
+  return status === "unknown" || (isLive(allocation) && nodeStatus === "disconnected");
+}
+
+function outOfReachText(job) {
+  const count = allocationsOf(job.key).filter(isOutOfReach).length;
+  return (
+    count > 0 &&
+    `${plural(count, "allocation")} may run on: a node that is cut off is told only when it returns.`
+  );
+}
+
 function sentence(job) {
   const { running, starting, unknown, failed, complete, troubled } = workOf(job);
   const restarting = troubled.filter((one) => one.status === "pending").length;
   const unplaced = unplacedCount(job);
+  const ending = job.isStopped && endingOf(job).length;
   const counts = join([
     running && plural(running, "allocation runs", "allocations run"),
     starting > restarting && `${number(starting - restarting)} starting`,
     restarting && `${number(restarting)} restarting`,
     unknown && `${number(unknown)} unknown`,
+    ending && `${number(ending)} told to stop`,
     unplaced && `${number(unplaced)} without a place`,
     failed && (job.spawns ? "the latest child failed" : `${number(failed)} failed`),
     complete && `${number(complete)} complete`,
   ]);
-  return `${job.isStopped ? "Stopped. " : ""}${capitalize(counts || "nothing of it runs")}.`;
+  const warning = job.isStopped && outOfReachText(job);
+  const text = counts ? `${capitalize(counts)}.` : !warning && "Nothing of it runs.";
+  return join([job.isStopped && "Stopped.", text, warning], " ");
 }
 
 function Summary({ job, record }) {
@@ -378,109 +401,39 @@ function Placement({ job }) {
   `;
 }
 
-function ScaleForm({ job, record, onClose }) {
-  const groups = record.TaskGroups;
-  const [name, setName] = useState(groups[0].Name);
-  const group = groups.find((one) => one.Name === name) ?? groups[0];
-  const [count, setCount] = useState(String(group.Count));
-  function choose(chosen) {
-    setName(chosen);
-    setCount(String(groups.find((one) => one.Name === chosen).Count));
-  }
-  async function scale(reason) {
-    const query = { namespace: job.namespace };
-    // From an outdated count, what looks like a step up may stop allocations.
-    const { TaskGroups: current } = await read(job.path, { ...query, ...CURRENT });
-    if (current.find((one) => one.Name === group.Name)?.Count !== group.Count) {
-      throw new Error(`${group.Name} was changed meanwhile, so nothing was done.`);
-    }
-    const body = { Target: { Group: group.Name }, Count: Number(count) };
-    await write(`${job.path}/scale`, body, { query, reason });
-  }
-  return html`
-    <${ActionForm}
-      submit="Scale ${group.Name} from ${number(group.Count)} to ${count || "…"}"
-      reasonHint="sale on Friday"
-      run=${scale}
-      done="${group.Name} has a count of ${count}."
-      onClose=${onClose}
-    >
-      ${
-        groups.length > 1 &&
-        html`
-          <${Choice}
-            look="segments"
-            label="Group"
-            options=${groups.map((one) => one.Name)}
-            value=${group.Name}
-            onChoose=${choose}
-          />
-        `
-      }
-      <label>
-        Count
-        <input
-          type="number"
-          required
-          min=${group.Scaling?.Min ?? 0}
-          max=${group.Scaling?.Max}
-          value=${count}
-          onInput=${(event) => setCount(event.target.value)}
-        />
-      </label>
-    <//>
-  `;
-}
-
-function StopForm({ job, onClose }) {
-  const { running, starting, unknown } = workOf(job);
+function StopForm({ job, record, onClose }) {
+  const reached = allocationsOf(job.key).filter(
+    (one) => one.isWanted && isLive(one) && !isOutOfReach(one),
+  );
   const effect = job.spawns
     ? "It makes no more children. Those that exist go on."
-    : `${plural(running + starting + unknown, "allocation")} will end at once.`;
+    : `${plural(reached.length, "allocation")} will be stopped.`;
+  const warning = outOfReachText(job);
   const options = { method: "DELETE", query: { namespace: job.namespace } };
   return html`
     <${ActionForm}
       submit="Stop ${job.name}"
+      consent=${join([String(record.JobModifyIndex), warning])}
+      obstacle=${record.Stop && `${job.name} was stopped meanwhile.`}
       reasonHint="replaced by the new shop"
       run=${(reason) => write(job.path, undefined, { ...options, reason })}
       done="${job.name} is stopping."
       onClose=${onClose}
     >
       <p>${effect} ${!job.parentKey && "It can be started again."}</p>
+      ${warning && html`<p class="is-down">${warning}</p>`}
     <//>
   `;
 }
 
-function StartForm({ job, record, onClose }) {
-  // If somebody changes the job while this form is open, the start is refused.
-  const [seen] = useState(record);
-  const counts = seen.TaskGroups.map(
-    ({ Name: name, Count: count }) => `${number(count)} of ${name}`,
-  );
-  const effect = job.spawns
-    ? "It makes children again."
-    : `It runs as before: ${join(counts)}.`;
-  return html`
-    <${ActionForm}
-      submit="Start ${job.name}"
-      reasonHint="the database is back"
-      run=${(reason) => startJob(job.name, job.namespace, seen.JobModifyIndex, reason)}
-      done="${job.name} is starting."
-      onClose=${onClose}
-    >
-      <p>${job.type.startsWith("sys") && !job.spawns ? "It runs as before." : effect}</p>
-    <//>
-  `;
-}
-
-function PurgeForm({ job, onClose }) {
+function PurgeForm({ job, record, onClose }) {
+  const warning = outOfReachText(job);
   const query = { namespace: job.namespace };
   async function purge(reason) {
     const { pathname } = location;
     // A purge takes no index, so look once more.
-    if (!(await read(job.path, { ...query, ...CURRENT })).Stop) {
-      throw new Error(`${job.name} was started meanwhile, so nothing was done.`);
-    }
+    const current = await read(job.path, { ...query, ...CURRENT });
+    if (current.JobModifyIndex !== record.JobModifyIndex) throw new Error(JOB_CHANGED);
     const options = { method: "DELETE", query: { ...query, purge: true }, reason };
     await write(job.path, undefined, options);
     // Go by the address: the job's event may have come first, and removed the job.
@@ -489,12 +442,15 @@ function PurgeForm({ job, onClose }) {
   return html`
     <${ActionForm}
       submit="Purge ${job.name}"
+      consent=${join([String(record.JobModifyIndex), warning])}
+      obstacle=${!record.Stop && `${job.name} was started meanwhile.`}
       reasonHint="no longer needed"
       run=${purge}
       done="${job.name} is purged."
       onClose=${onClose}
     >
       <p>The job is deleted with all its versions and their files. This cannot be undone.</p>
+      ${warning && html`<p class="is-down">${warning}</p>`}
     <//>
   `;
 }

@@ -1,12 +1,15 @@
 // A job's plan: what would change, what would not fit, and the form that runs it.
 import { join, number, plural, span, when } from "../format.js";
 import { html, useLayoutEffect, useRef } from "../html.js";
+import { useStyle } from "../lazy.js";
 import { whyUnplaced } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { jobLink } from "../route.js";
 import { ActionForm } from "./actions.js";
 import { Changes } from "./changes.js";
 import { Checkbox, Facts } from "./parts.js";
+
+useStyle("editor");
 
 /** For each count of a plan: its words, and the steps of a rollout that say more. */
 const UPDATES = [
@@ -99,8 +102,7 @@ export function Plan({ plan, base, isBusy, onKeep, onRun, onClose }) {
       ${answer.Diff.Type === "Edited" && changes}
       ${answer.Diff.Type === "Added" && html`<details><summary>All its fields</summary>${changes}</details>`}
     </section>
-    <${Placements} answer=${answer} job=${plan.job} />
-    <${Warnings} answer=${answer} />
+    <${Effects} answer=${answer} job=${plan.job} />
     ${
       !isBusy &&
       html`
@@ -112,8 +114,14 @@ export function Plan({ plan, base, isBusy, onKeep, onRun, onClose }) {
   `;
 }
 
+/** What the servers' `answer` to a plan means for the allocations of `job`. */
+export const Effects = ({ answer, job }) => html`
+  <${Placements} answer=${answer} job=${job} />
+  <${Warnings} answer=${answer} />
+`;
+
 function Placements({ answer, job }) {
-  const isParent = job.Periodic || job.ParameterizedJob;
+  const isParent = job.Periodic || (job.ParameterizedJob && !job.Dispatched);
   const failures = answer.FailedTGAllocs ?? {};
   const updates = answer.Annotations.DesiredTGUpdates;
   function group(name) {

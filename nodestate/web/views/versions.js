@@ -1,14 +1,14 @@
 // What a job is, and what it was: its definition, and its versions with what changed.
 import { join, number, when } from "../format.js";
 import { html, useEffect, useState } from "../html.js";
-import { write } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
 import { countsInFile, fileOf } from "../live/jobfiles.js";
 import { may } from "../live/session.js";
 import { editorLink, go, jobLink, route, setParams } from "../route.js";
-import { ActionForm, Actions } from "./actions.js";
+import { Actions } from "./actions.js";
 import { Changes } from "./changes.js";
 import { Choice, Facts, Source, Unread, useRecord } from "./parts.js";
+import { isFinishedChild, mayRevert, RevertForm } from "./rollout.js";
 
 const REVERT = { label: "Revert", Form: RevertForm };
 
@@ -108,7 +108,7 @@ export function Versions({ job, record: current }) {
     [job.index, fleet.deployments.get(job.key)?.Status].join(),
   );
   if (!record) return html`<${Unread} what="its versions" error=${error} />`;
-  const mayRevert = may.inNamespace(job.namespace, "submit-job", "revert-job");
+  const isRevertible = mayRevert(job) && !isFinishedChild(job);
   function section(one, position) {
     const { Version: version } = one;
     const deployment = deployments?.find((own) => own.JobVersion === version);
@@ -134,8 +134,8 @@ export function Versions({ job, record: current }) {
             </p>
           </header>
           <${Actions}
-            actions=${[position > 0 && mayRevert && !one.Stop && REVERT]}
-            ...${{ job, version, current }}
+            actions=${[position > 0 && isRevertible && !one.Stop && REVERT]}
+            ...${{ job, record: current, earlier: one }}
           >
             ${position > 0 && html`<${EditButton} job=${job} version=${String(version)} />`}
           <//>
@@ -145,21 +145,4 @@ export function Versions({ job, record: current }) {
     `;
   }
   return record.Versions.map(section);
-}
-
-function RevertForm({ job, version, current, onClose }) {
-  // If somebody changes the job while this form is open, the revert is refused.
-  const [prior] = useState(current.Version);
-  const body = { JobID: job.name, JobVersion: version, EnforcePriorVersion: prior };
-  return html`
-    <${ActionForm}
-      submit="Revert to version ${version}"
-      reasonHint="errors after the release"
-      run=${(reason) => write(`${job.path}/revert`, body, { query: { namespace: job.namespace }, reason })}
-      done="${job.name} goes back to version ${version}."
-      onClose=${onClose}
-    >
-      <p>This definition becomes version ${prior + 1}, and is deployed.</p>
-    <//>
-  `;
 }

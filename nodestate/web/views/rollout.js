@@ -1,0 +1,284 @@
+// Start, Scale and Revert. Each runs a kept version of a job, with some counts, after its plan.
+import { join, number } from "../format.js";
+import { html, useEffect, useState } from "../html.js";
+import { fleet, workOf } from "../live/fleet.js";
+import {
+  haveSameTasks,
+  JOB_CHANGED,
+  planVersion,
+  startJob,
+  writeUnlessChanged,
+} from "../live/jobfiles.js";
+import { may } from "../live/session.js";
+import { ActionForm } from "./actions.js";
+import { Changes } from "./changes.js";
+import { Checkbox, Choice, useRecord, useTicks } from "./parts.js";
+import { Effects } from "./plan.js";
+
+/** A plan costs the servers a run of the scheduler, so none is made for each key pressed. */
+const TYPING_MS = 150;
+/** Whether the work fits also depends on other jobs, and on the nodes. */
+const REPLAN_MS = 5000;
+
+export const mayRevert = (job) => may.inNamespace(job.namespace, "submit-job", "revert-job");
+/** A new version of such a job would run its finished work again. */
+export const isFinishedChild = (job) => Boolean(job.parentKey) && job.status === "dead";
+
+const groupIn = (version, name) => version.TaskGroups.find((one) => one.Name === name);
+
+/** The counts that the job has now, by group, where `version` has others and allows these. */
+function keptCounts(record, version) {
+  const differs = ({ Name: name, Count: count }) => {
+    const group = groupIn(version, name);
+    const { Min: min = 0, Max: max = Infinity } = group?.Scaling ?? {};
+    return group && group.Count !== count && min <= count && count <= max;
+  };
+  return Object.fromEntries(
+    record.TaskGroups.filter(differs).map((one) => [one.Name, one.Count]),
+  );
+}
+
+function revert(job, record, version, counts, reason) {
+  const body = {
+    JobID: job.name,
+    JobVersion: version.Version,
+    Counts: counts,
+    EnforcePriorVersion: record.Version,
+  };
+  return writeUnlessChanged(`${job.path}/revert`, body, job.namespace, reason);
+}
+
+/**
+ * Starting or scaling rolls out the current version, even if its deployment has failed. So
+ * the latest stable version is offered too. Returns `{version, picked, field}`: the version
+ * to run, or null until the versions are read; the user's own pick; and the field for it.
+ */
+function useVersionChoice(job, record) {
+  const [picked, setPicked] = useState();
+  const { record: kept, error } = useRecord(
+    `${job.path}/versions`,
+    { namespace: job.namespace },
+    job.index,
+  );
+  if (!kept) return { version: null, field: error && html`<p>${error.message}</p>` };
+  const current = kept.Versions.find((one) => one.Version === record.Version) ?? record;
+  const stable = kept.Versions.find((one) => one.Stable && !one.Stop);
+  if (record.Stable || !stable || haveSameTasks(stable, current)) return { version: record };
+
+  const deployment = fleet.deployments.get(job.key);
+  const hasFailed = deployment?.Status === "failed" && deployment.JobVersion > stable.Version;
+  const failure = hasFailed && `The deployment of version ${deployment.JobVersion} has failed.`;
+  if (!mayRevert(job)) {
+    const field = html`
+      <p class="is-down">${failure} Your token may not go back to version ${stable.Version}.</p>
+      <label class="checkbox"><input type="checkbox" required />Roll out the failed version</label>
+    `;
+    return { version: record, field: hasFailed && field };
+  }
+  const labels = [
+    `${stable.Version}, stable`,
+    `${record.Version}, ${hasFailed ? "with the failed change" : "current"}`,
+  ];
+  const isStable = picked ?? hasFailed;
+  const field = html`
+    ${hasFailed && html`<p class="is-down">${failure}</p>`}
+    <${Choice}
+      look="segments"
+      label="Version"
+      options=${labels}
+      value=${labels[isStable ? 0 : 1]}
+      onChoose=${(label) => setPicked(label === labels[0])}
+    />
+  `;
+  return { version: isStable ? stable : record, picked, field };
+}
+
+/**
+ * Plan `version` with `counts`, and again when the state changes. Returns `{answer}`, `{error}`,
+ * or neither if the token may not plan; null until there is a plan for the user's `choices`.
+ * After a change of the job, the last plan stays in sight without `isCurrent`.
+ */
+function usePlan({ job, record, version, counts, choices }) {
+  const [plan, setPlan] = useState(null);
+  const mayPlan = may.inNamespace(job.namespace, "submit-job", "plan-job");
+  const { running, starting, unknown } = workOf(job);
+  const ticks = useTicks(REPLAN_MS);
+  const [isAsking, setAsking] = useState(false);
+  const asked = JSON.stringify([version?.Version, counts, choices, record.JobModifyIndex]);
+  const moment = JSON.stringify([running, starting, unknown, ticks]);
+  const isOutdated = plan?.asked !== asked || plan.moment !== moment;
+  useEffect(() => {
+    if (!version || isAsking || !isOutdated) return;
+    const timer = setTimeout(async () => {
+      setAsking(true);
+      const made = { asked, moment, choices };
+      try {
+        if (mayPlan) made.answer = await planVersion(job, version.Version, counts);
+      } catch (error) {
+        made.error = error;
+      }
+      setPlan(made);
+      setAsking(false);
+    }, TYPING_MS);
+    return () => clearTimeout(timer);
+  }, [asked, isOutdated, isAsking]);
+  if (!version || plan?.choices !== choices) return null;
+  const index = plan.answer?.JobModifyIndex ?? record.JobModifyIndex;
+  return { ...plan, isCurrent: plan.asked === asked && index === record.JobModifyIndex };
+}
+
+/** What of a plan the user agrees to: not the scores of nodes, which change all the time. */
+const summaryOf = ({ answer }) => [
+  answer?.JobModifyIndex,
+  answer?.Annotations.DesiredTGUpdates,
+  Object.entries(answer?.FailedTGAllocs ?? {}).map(([name, one]) => [
+    name,
+    one.CoalescedFailures,
+  ]),
+];
+
+/**
+ * An `ActionForm` that shows the plan for `version` with `counts`. `choices` is a text that
+ * changes only with what the user has entered. A plan that is refused is an `obstacle`.
+ */
+function PlannedForm(props) {
+  const { job, record, version, counts, choices, obstacle, run, children, ...form } = props;
+  const plan = usePlan({ job, record, version, counts, choices });
+  const fault = obstacle || plan?.error?.message;
+  function runPlanned(reason) {
+    if (!plan.isCurrent) throw new Error(JOB_CHANGED);
+    return run(reason);
+  }
+  let content = html`<p class="dim">Asking the servers…</p>`;
+  if (plan?.answer) {
+    content = html`
+      <${Changes} diff=${plan.answer.Diff} />
+      <${Effects} answer=${plan.answer} job=${version} />
+    `;
+  } else if (plan) content = html`<p class="dim">Your token may not ask for a plan.</p>`;
+  const consent =
+    plan && JSON.stringify([record.JobModifyIndex, version.Version, summaryOf(plan)]);
+  return html`
+    <${ActionForm} ...${{ ...form, consent, choices }} obstacle=${fault} run=${runPlanned}>
+      ${children}
+      ${!fault && html`<div class="plan">${content}</div>`}
+    <//>
+  `;
+}
+
+export function StartForm({ job, record, onClose }) {
+  const { version, picked, field } = useVersionChoice(job, record);
+  const counts = version && keptCounts(record, version);
+  const start = (reason) =>
+    version === record
+      ? startJob(job.name, job.namespace, record.JobModifyIndex, reason)
+      : revert(job, record, version, counts, reason);
+  return html`
+    <${PlannedForm}
+      ...${{ job, record, version, counts, onClose }}
+      choices=${String(picked)}
+      obstacle=${!record.Stop && `${job.name} was started meanwhile.`}
+      submit="Start ${job.name}"
+      reasonHint="the database is back"
+      run=${start}
+      done="${job.name} is starting."
+    >
+      ${job.spawns && html`<p>It makes children again.</p>`} ${field}
+    <//>
+  `;
+}
+
+export function ScaleForm({ job, record, onClose }) {
+  const groups = record.TaskGroups;
+  const [name, setName] = useState(groups[0].Name);
+  const [count, setCount] = useState(String(groups[0].Count));
+  const group = groupIn(record, name);
+  const { version, picked, field } = useVersionChoice(job, record);
+  const counts = version && { ...keptCounts(record, version), [name]: Number(count) };
+  function choose(chosen) {
+    setName(chosen);
+    setCount(String(groupIn(record, chosen).Count));
+  }
+  function scale(reason) {
+    if (version !== record) return revert(job, record, version, counts, reason);
+    const body = {
+      Target: { Group: name },
+      Count: Number(count),
+      // From an outdated count, what looks like a step up may stop allocations.
+      JobModifyIndex: record.JobModifyIndex,
+    };
+    return writeUnlessChanged(`${job.path}/scale`, body, job.namespace, reason);
+  }
+  const obstacle =
+    (record.Stop && `${job.name} was stopped meanwhile.`) ||
+    (isFinishedChild(job) && `${job.name} has finished meanwhile.`) ||
+    (!group && `${job.name} no longer has a group ${name}.`) ||
+    (!count && "Enter a count.");
+  return html`
+    <${PlannedForm}
+      ...${{ job, record, version, counts, obstacle, onClose }}
+      choices=${JSON.stringify([name, count, picked])}
+      submit="Scale ${name} from ${number(group?.Count ?? 0)} to ${count || "…"}"
+      reasonHint="sale on Friday"
+      run=${scale}
+      done="${name} has a count of ${count}."
+    >
+      ${
+        (groups.length > 1 || !group) &&
+        html`
+          <${Choice}
+            look="segments"
+            label="Group"
+            options=${groups.map((one) => one.Name)}
+            value=${name}
+            onChoose=${choose}
+          />
+        `
+      }
+      <label>
+        Count
+        <input
+          type="number"
+          required
+          min=${group?.Scaling?.Min ?? 0}
+          max=${group?.Scaling?.Max}
+          value=${count}
+          onInput=${(event) => setCount(event.target.value)}
+        />
+      </label>
+      ${field}
+    <//>
+  `;
+}
+
+export function RevertForm({ job, record, earlier, onClose }) {
+  const [dropped, setDropped] = useState([]);
+  const scaled = Object.entries(keptCounts(record, earlier));
+  const counts = Object.fromEntries(scaled.filter(([name]) => !dropped.includes(name)));
+  const keep = ([name, count]) => html`
+    <${Checkbox}
+      label="Keep ${name} at ${number(count)}; version ${earlier.Version} has ${number(groupIn(earlier, name).Count)}"
+      checked=${!dropped.includes(name)}
+      onChange=${(isKept) => setDropped(isKept ? dropped.filter((one) => one !== name) : [...dropped, name])}
+    />
+  `;
+  const effect = [
+    `The job goes back to the definition of version ${earlier.Version}.`,
+    record.Stop && "It is stopped, and would start.",
+  ];
+  return html`
+    <${PlannedForm}
+      ...${{ job, record, counts, onClose }}
+      version=${earlier}
+      choices=${JSON.stringify(dropped)}
+      obstacle=${isFinishedChild(job) && `${job.name} has finished meanwhile.`}
+      submit="Revert to version ${earlier.Version}"
+      reasonHint="errors after the release"
+      run=${(reason) => revert(job, record, earlier, counts, reason)}
+      done="${job.name} goes back to version ${earlier.Version}."
+    >
+      <p>${join(effect, " ")}</p>
+      ${scaled.map(keep)}
+    <//>
+  `;
+}
