@@ -133,7 +133,12 @@ function parseJson(text) {
 /** With `isStrict`, as for `job run`, a value for an undeclared variable is an error. */
 async function parse({ text, variables, flags }, namespace, isStrict = false) {
   if (isJson(text)) return parseJson(text);
-  const body = { JobHCL: text, Variables: variables, VariableFlags: flags, StrictVariables: isStrict };
+  const body = {
+    JobHCL: text,
+    Variables: variables,
+    VariableFlags: flags,
+    StrictVariables: isStrict,
+  };
   try {
     return await ask("/v1/jobs/parse", { namespace }, body);
   } catch (error) {

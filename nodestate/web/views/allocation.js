@@ -308,7 +308,9 @@ function successorText(record) {
   if (isFailed && record.DeploymentStatus?.Canary) {
     return "It stops. As its deployment has failed, no new canary is placed.";
   }
-  const place = record.Job?.Type.startsWith("sys") ? "on the same node" : "where there is room";
+  const place = record.Job?.Type.startsWith("sys")
+    ? "on the same node"
+    : "where there is room";
   const text = `It stops here, and a new one is placed ${place}.`;
   // While canaries await promotion, a replacement keeps its predecessor's version.
   const keepsVersion = !group || (group.DesiredCanaries > 0 && !group.Promoted);

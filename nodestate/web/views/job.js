@@ -26,16 +26,7 @@ import { JobChecks } from "./checks.js";
 import { Children, DispatchForm, LaunchForm } from "./children.js";
 import { Deployment, isActive } from "./deployment.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
-import {
-  Blank,
-  Facts,
-  Heading,
-  Paged,
-  Sign,
-  Tabs,
-  Unread,
-  useRecord,
-} from "./parts.js";
+import { Blank, Facts, Heading, Paged, Sign, Tabs, Unread, useRecord } from "./parts.js";
 import { failingText, useFailingServices } from "./overview.js";
 import { isFinishedChild, ScaleForm, StartForm } from "./rollout.js";
 import { JobServices } from "./services.js";
@@ -150,7 +141,8 @@ function Job({ job: short, tab }) {
 }
 
 /** The allocations that were told to stop, and whose nodes have not reported their end. */
-const endingOf = (job) => allocationsOf(job.key).filter((one) => !one.isWanted && isLive(one));
+const endingOf = (job) =>
+  allocationsOf(job.key).filter((one) => !one.isWanted && isLive(one));
 
 /** Whether an allocation may run on a node that the servers cannot tell anything. */
 function isOutOfReach(allocation) {

@@ -20,7 +20,8 @@ const TYPING_MS = 150;
 /** Whether the work fits also depends on other jobs, and on the nodes. */
 const REPLAN_MS = 5000;
 
-export const mayRevert = (job) => may.inNamespace(job.namespace, "submit-job", "revert-job");
+export const mayRevert = (job) =>
+  may.inNamespace(job.namespace, "submit-job", "revert-job");
 /** A new version of such a job would run its finished work again. */
 export const isFinishedChild = (job) => Boolean(job.parentKey) && job.status === "dead";
 
@@ -63,11 +64,14 @@ function useVersionChoice(job, record) {
   if (!kept) return { version: null, field: error && html`<p>${error.message}</p>` };
   const current = kept.Versions.find((one) => one.Version === record.Version) ?? record;
   const stable = kept.Versions.find((one) => one.Stable && !one.Stop);
-  if (record.Stable || !stable || haveSameTasks(stable, current)) return { version: record };
+  if (record.Stable || !stable || haveSameTasks(stable, current))
+    return { version: record };
 
   const deployment = fleet.deployments.get(job.key);
-  const hasFailed = deployment?.Status === "failed" && deployment.JobVersion > stable.Version;
-  const failure = hasFailed && `The deployment of version ${deployment.JobVersion} has failed.`;
+  const hasFailed =
+    deployment?.Status === "failed" && deployment.JobVersion > stable.Version;
+  const failure =
+    hasFailed && `The deployment of version ${deployment.JobVersion} has failed.`;
   if (!mayRevert(job)) {
     const field = html`
       <p class="is-down">${failure} Your token may not go back to version ${stable.Version}.</p>
