@@ -94,7 +94,8 @@ class HistoryPage(Record, frozen=True, kw_only=True):
     `at` or `at_index` reach back to `TravelBegins`. `Problem` is set if the server's history file
     cannot be used, and says why. `FilteredByACLs` says that the token may not read everything; it
     does not say that anything was left out. If the request names a record by its id or name,
-    `Restores` has the restores that may have changed that record, the newest first.
+    `Restores` has the restores that may have changed that record, the newest first. Otherwise it
+    has those after the oldest entry, or after `after_index`, that are not among the `Entries`.
     """
 
     entries: tuple[HistoryEntry, ...] = ()

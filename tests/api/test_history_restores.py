@@ -82,13 +82,15 @@ async def test_every_route_for_a_single_records_history_lists_restores(api):
         assert await listed(api, path) == [index], path
 
 
-async def test_broad_histories_and_unknown_records_list_no_restores(api):
+async def test_a_broad_history_lists_only_the_restores_that_it_hides(api):
     await add_node(api)
-    await restore_now(api)
+    index = await restore_now(api)
 
+    assert await listed(api, "/v1/history?kind=node") == [index]
     for query in (
         "",
-        "kind=node",
+        "kind=job",
+        f"kind=node&after_index={index}",
         f"kind=node&id={OTHER_ID}",
         "kind=node&name=nobody",
         "kind=leader&id=server1",

@@ -56,7 +56,7 @@ from nodestate.fsm.state import (
 from nodestate.history.kinds import KINDS, LEADER, MEMBERS, RESTORE, TABLE_OF_WORD
 from nodestate.history.reading import Sees, Subject, Wanted
 from nodestate.history.recorder import HISTORY_KEY
-from nodestate.history.restores import restores_of_record
+from nodestate.history.restores import restores_beside
 from nodestate.model.node_id import node_key, record_id
 from nodestate.model.text import excerpt
 from nodestate.query.paging import parse_per_page
@@ -250,7 +250,7 @@ async def _answer(
         wanted = replace(wanted, sees=_sees(call, namespace))
         page, next_index = await timeline.page(wanted)
         tells_who = call.identity().permissions.allows_operator_read
-        restores = await restores_of_record(timeline, wanted, tells_who=tells_who)
+        restores = await restores_beside(page, timeline, wanted, tells_who=tells_who)
     page = replace(page, filtered_by_acls=_is_filtered(call), restores=restores)
     return call.json(page, headers=headers + next_page_line(str(next_index or "")))
 

@@ -178,7 +178,8 @@ async def _history(session: Session, client: Client, *words: _KindAndId) -> None
             "This command takes -kind, or a kind and an id, as in 'history job web'"
         )
     else:
-        await _show(session, partial(client.history.list, *_kinds(session)))
+        ask = partial(client.history.list, *_kinds(session))
+        await _show(session, ask, "these records")
 
 
 @command("node history", "web1", does="read", json=True, flags=_ENTRY_FLAGS)
@@ -252,7 +253,7 @@ async def _show_record(session: Session, client: Client, kind: str, named: str) 
     ask: Ask = partial(client.history.of, kind, id_)
     if kind == "service" and not named.startswith("_"):  # instance ids begin with "_"
         ask = partial(client.history.list, kind, name=named)
-    page = await _show(session, ask)
+    page = await _show(session, ask, "this record")
     if not (page.entries or page.restores) and kind in {"job", "variable"}:
         namespace = client.namespace or DEFAULT_NAMESPACE
         session.console.error(
@@ -375,7 +376,7 @@ async def _pages(
         yield page
 
 
-async def _show(session: Session, ask: Ask) -> HistoryPage:
+async def _show(session: Session, ask: Ask, subject: str) -> HistoryPage:
     """Print the entries that the flags select, and return them as one page."""
     args = session.args
     if args.n < 0:
@@ -406,7 +407,7 @@ async def _show(session: Session, ask: Ask) -> HistoryPage:
     entries = entries[: args.n or None]
     whole = replace(page.value, entries=tuple(entries))
     if args.follow:
-        await _follow(session, ask, whole, index)
+        await _follow(session, ask, whole, index, subject)
     elif not session.wrote_json(whole):
         for entry in entries:
             _write(session, entry)
@@ -416,7 +417,7 @@ async def _show(session: Session, ask: Ask) -> HistoryPage:
             session.console.error(
                 "-text does not search the records' fields: use -value for that"
             )
-        _warn_of_restores(session, whole.restores)
+        _warn_of_restores(session, whole.restores, subject)
         for note in _notes(whole, has_more=has_more):
             session.console.error(note)
     return whole
@@ -451,7 +452,9 @@ def _without_routine(change: RecordChange) -> RecordChange | None:
     return replace(change, fields=fields) if fields else None
 
 
-async def _follow(session: Session, ask: Ask, first: HistoryPage, index: int) -> None:
+async def _follow(
+    session: Session, ask: Ask, first: HistoryPage, index: int, subject: str
+) -> None:
     """Print the page `first`, then each new entry after `index`; only an error ends this."""
     entries, restores = [*first.entries], first.restores
     is_failing, told_index = False, 0
@@ -460,7 +463,7 @@ async def _follow(session: Session, ask: Ask, first: HistoryPage, index: int) ->
             _write(session, entry)
             index = max(index, entry.index)
         if untold := [one for one in restores if one.index > told_index]:
-            _warn_of_restores(session, untold)
+            _warn_of_restores(session, untold, subject)
             told_index = untold[0].index
         session.console.check_reader()
         later = partial(ask, after_index=index, per_page=PER_PAGE_MAX)
@@ -486,7 +489,9 @@ async def _follow(session: Session, ask: Ask, first: HistoryPage, index: int) ->
             await asyncio.sleep(LOOKS_APART_S)
 
 
-def _warn_of_restores(session: Session, restores: Sequence[HistoryRestore]) -> None:
+def _warn_of_restores(
+    session: Session, restores: Sequence[HistoryRestore], subject: str
+) -> None:
     verbose = session.args.verbose
     shown = restores[: None if verbose else RESTORES_MAX]
     for one in shown:
@@ -494,11 +499,11 @@ def _warn_of_restores(session: Session, restores: Sequence[HistoryRestore]) -> N
         why = f" {json.dumps(one.reason, ensure_ascii=False)}" if one.reason else ""
         session.console.error(
             f"Warning: the restore of a snapshot at {point_in_time(one.time.ns)}"
-            f" (#{one.index}{who}{why}) may have changed this record"
+            f" (#{one.index}{who}{why}) may have changed {subject}"
         )
     if more := len(restores) - len(shown):
         session.console.error(
-            f"{counted(more, 'earlier restore')} may have changed the record too: -verbose lists all restores"
+            f"{counted(more, 'earlier restore')} may have done so too: -verbose lists all restores"
         )
 
 
