@@ -7,7 +7,7 @@
 // The whole tree is rendered again after each change (live/redraw.js).
 import { clock } from "./format.js";
 import { html, render, useErrorBoundary } from "./html.js";
-import { lazy } from "./lazy.js";
+import { lazy, loadViews } from "./lazy.js";
 import { onRedraw, redraw } from "./live/redraw.js";
 import {
   diagnosis,
@@ -25,9 +25,8 @@ import { Toast } from "./views/actions.js";
 import { FleetView } from "./views/fleet.js";
 import { HistoryView } from "./views/history.js";
 import { InvitationView, isInvited, takeInvitation } from "./views/invitation.js";
-import { JobPage, JobsView } from "./views/jobs.js";
+import { JobsView } from "./views/jobs.js";
 import { KeyHelp, onShortcut } from "./views/keys.js";
-import { NodeOutages } from "./views/node.js";
 import { Blank } from "./views/parts.js";
 import { Search } from "./views/search.js";
 import { ServersBadge, ServersView } from "./views/servers.js";
@@ -140,13 +139,6 @@ function Content() {
     : html`<${Blank} title="There is no such view" />`;
 }
 
-// Scripts come only from the server that sent the page, and that server may die. So the
-// everyday views are fetched as soon as somebody is there who may want them.
-function loadViews() {
-  const views = [JobPage, AllocationView, ServicesView, VariablesView, NodeOutages];
-  for (const View of views) View.load();
-}
-
 takeInvitation();
 startTheme();
 startRouting();
@@ -157,6 +149,6 @@ addEventListener("keydown", loadViews, { once: true });
 addEventListener("pointerdown", loadViews, { once: true });
 onRedraw(() => {
   document.title = `${SECTIONS.get(route.section)?.title ?? "Not found"} · nodestate`;
-  render(html`<${App} />`, document.getElementById("page"));
+  render(html`<${App} key=${session.number} />`, document.getElementById("page"));
 });
 redraw();

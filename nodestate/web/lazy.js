@@ -7,6 +7,19 @@ const NOT_LOADED =
   "This part of the page could not be loaded from the server that it came from.";
 /** For each style sheet that was asked for, the promise of its arrival. */
 const styles = new Map();
+/** The `load` of each lazy view. A module that arrives may add more. */
+const loaders = new Set();
+
+/**
+ * Scripts come only from the server that sent the page, and that server may die. So the
+ * views are fetched as soon as somebody is there who may want them.
+ */
+export async function loadViews() {
+  for (let count = 0; count < loaders.size; ) {
+    count = loaders.size;
+    await Promise.all([...loaders].map((load) => load()));
+  }
+}
 
 /** Load styles/NAME.css. Call it at the top of a module: `lazy` waits for the sheet. */
 export function useStyle(name) {
@@ -18,8 +31,11 @@ export function useStyle(name) {
   document.head.append(link);
 }
 
-/** A component that shows the export `name` of the module that `importModule` loads. */
-export function lazy(importModule, name) {
+/**
+ * A component that shows the export `name` of the module that `importModule` loads. One that
+ * `isLarge` is left out by `loadViews`.
+ */
+export function lazy(importModule, name, { isLarge = false } = {}) {
   let View, loading, hasFailed;
   const load = async () => {
     try {
@@ -33,12 +49,13 @@ export function lazy(importModule, name) {
     }
     redraw();
   };
+  const loadOnce = () => (loading ??= load());
+  if (!isLarge) loaders.add(loadOnce);
   function Lazy(props) {
-    Lazy.load();
+    loadOnce();
     if (View) return html`<${View} ...${props} />`;
     return hasFailed ? html`<${NotLoaded} />` : html`<div aria-busy="true" />`;
   }
-  Lazy.load = () => (loading ??= load());
   return Lazy;
 }
 

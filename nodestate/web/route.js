@@ -35,7 +35,16 @@ export function splitKey(key) {
   return [key.slice(0, at), key.slice(at + 1)];
 }
 
+/** The address of the view that is on the screen. */
+let shown = new URL(location.href);
+
+/** A view that would lose typed text may cancel the event "leave". */
+const mayLeaveFor = (target) =>
+  new URL(target, location.href).pathname === shown.pathname ||
+  dispatchEvent(new Event("leave", { cancelable: true }));
+
 export function go(target, { replace = false } = {}) {
+  if (!mayLeaveFor(target)) return;
   const { pathname } = location;
   if (replace) history.replaceState(null, "", target);
   else history.pushState(null, "", target);
@@ -48,7 +57,10 @@ export function setParams(changes, options) {
 }
 
 export function startRouting() {
-  addEventListener("popstate", readAddress);
+  addEventListener("popstate", () => {
+    if (mayLeaveFor(location.href)) readAddress();
+    else history.pushState(null, "", shown);
+  });
   addEventListener("click", (event) => {
     const anchor = event.target.closest(`a[href^="${ROOT}"]`);
     if (!anchor || event.ctrlKey || event.metaKey || event.shiftKey) return;
@@ -59,6 +71,7 @@ export function startRouting() {
 }
 
 function readAddress() {
+  shown = new URL(location.href);
   const [section, ...rest] = location.pathname.slice(ROOT.length).split("/");
   route.section = section || "clients";
   route.parts = rest.filter(Boolean).map(decode);

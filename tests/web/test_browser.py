@@ -1085,14 +1085,14 @@ def test_a_variable_is_hidden_and_never_overwritten_unseen(server, page):
     theirs = {"password": "theirs", "pem": "a\r\nb"}
     assert page.request.put(url, data={"Items": theirs}).ok
     click(page, "button", "Save team/db")
-    expect(main(page).get_by_role("alert")).to_contain_text("Somebody has changed")
+    expect(main(page).get_by_role("alert").first).to_contain_text("Somebody has")
     expect(page.get_by_role("button", name="Show pem")).to_be_visible()
     assert "theirs" not in page.content()
 
-    click(page, "button", "Cancel")
-    click(page, "button", "Edit…")
+    page.get_by_label("I agree").check()
     click(page, "button", "Show and change password")
     page.get_by_label("Value of password").fill(secret)
+    expect(main(page)).to_contain_text("Saving overwrites their password")
     click(page, "button", "Save team/db")
     expect(page.get_by_role("button", name="Edit…")).to_be_visible()
     assert page.request.get(url).json()["Items"] == theirs | {"password": secret}

@@ -14,6 +14,8 @@ export const fleet = {
   jobs: new Map(),
   deployments: new Map(),
   unplaced: new Map(),
+  /** Rises when all is read anew, as after a restore: views then read their records again. */
+  copyVersion: 0,
   /** Rises when a node joins, leaves or changes its place: the map is laid out again. */
   layoutVersion: 0,
   /** Rises when a node's metadata changes: searches and groups are made again. */
@@ -39,6 +41,7 @@ export function clearFleet() {
   for (const table of [nodes, allocations, jobs, deployments, unplaced]) table.clear();
   const indexes = [allocationsByNode, allocationsByJob, childrenByJob, endedIds, workByJob];
   for (const index of indexes) index.clear();
+  fleet.copyVersion++;
   fleet.layoutVersion++;
   fleet.workVersion++;
   fleet.servicesVersion++;
@@ -88,18 +91,21 @@ export function agentOf({ Attributes: attributes, External: isExternal }) {
   return has("nomad.revision") ? `Nomad ${version}` : "";
 }
 
-/** The condition for which new work avoids a node, by the rules of model/avoidance.py. */
-function avoidedFor({ Conditions: conditions, External: isExternal }) {
+/** Why an eligible node gets no new work: no driver, or a rule of model/avoidance.py. */
+function avoidedFor(raw) {
+  const { Conditions: conditions, External: isExternal } = raw;
   if (isExternal) return "";
   const { unreachable, "read-only": disk } = conditions ?? {};
   if (unreachable?.Status === "unhealthy" && unreachable.Source === "nodestate-servers") {
     return "unreachable";
   }
-  return disk?.Status === "unhealthy" ? "read-only" : "";
+  if (disk?.Status === "unhealthy") return "read-only";
+  // Of a list, only the nodes that may lack a driver have the key: see `readNodes`.
+  return "Drivers" in raw && !hasDriver(raw) ? "driverless" : "";
 }
 
 /** Whether any task could run on a node, by the rule of `has_driver` in planning/ranking.py. */
-export function hasDriver({ Drivers: drivers, Attributes: attributes }) {
+function hasDriver({ Drivers: drivers, Attributes: attributes }) {
   const isUsable = (driver) => driver.Detected && driver.Healthy;
   const isOnlyAttribute = ([key, value]) =>
     /^driver\.[^.]+$/.test(key) &&

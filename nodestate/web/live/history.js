@@ -19,7 +19,7 @@ const REST_MS_MAX = 10_000;
 
 /**
  * Call `show({lines, next, known, error})` until `signal` aborts. `known` is what the server
- * says of its reach, and `next` the token for older entries. With `version()` it reads again
+ * says of its reach and of restores, and `next` the token for older entries. With `version()` it reads again
  * when that changes, and holds no connection open; else it waits on the server.
  */
 export async function followHistory(wanted, signal, show) {
@@ -69,11 +69,19 @@ function linesOf({ changes, next }) {
   return lines;
 }
 
+/** Each answer lists only the restores that concern its own entries. */
+function withRestores(known, before) {
+  const all = [...known.Restores, ...(before?.Restores ?? [])];
+  const unique = new Map(all.map((one) => [one.Index, one]));
+  return { ...known, Restores: [...unique.values()].sort((a, b) => b.Index - a.Index) };
+}
+
 function prepend(fresh, read) {
   const changes = [...fresh.changes, ...read.changes];
   const cut = changes[CHANGES_MAX]?.index;
   return {
     ...fresh,
+    known: withRestores(fresh.known, read.known),
     index: Math.max(fresh.index, read.index),
     changes: cut ? changes.filter((one) => one.index > cut) : changes,
     next: cut ? String(cut) : read.next,
@@ -99,7 +107,7 @@ async function readBack(wanted, { text = "", ...query }, signal) {
     const changes = entries.flatMap(changesOf);
     read.changes.push(...changes.filter(isWanted));
     read.restMs += sum(entries, restMsAfter);
-    Object.assign(read, { known, next });
+    Object.assign(read, { known: withRestores(known, read.known), next });
     if (read.changes.length >= READ_CHANGES_MAX) break;
     if (!next || (!query.after_index && toLines(read.changes).length >= lineCount)) break;
   }

@@ -3,6 +3,7 @@
 import { read, readPage, sleep } from "./api.js";
 import { conditionOf, placeOf, stateOf } from "./fleet.js";
 import { READ_CHANGES_MAX } from "./history.js";
+import { readNodes } from "./nodelist.js";
 import { redraw, redrawSoon } from "./redraw.js";
 import { changesOf } from "./sentences.js";
 
@@ -97,8 +98,8 @@ export async function loadTurns(lastIndex, signal) {
   }
   const turns = [];
   for (const { index, at, sign, verb, unshown, fields } of changes.toReversed()) {
-    // Of the reported conditions, only "read-only" changes a node's state.
-    const isMinor = /^(changed|registered|reported(?!.* read-only ))/.test(verb);
+    // Of what is reported, only "read-only" and a driver change a node's state.
+    const isMinor = /^(changed|registered|reported(?!.* read-only | driver ))/.test(verb);
     const isTurn = !isMinor || unshown || !fields;
     if (isTurn && index > past.begins.index)
       addTurn(turns, { index, at, sign, count: 1 + unshown });
@@ -142,7 +143,8 @@ async function readMoment(key, query, at) {
   const startedAt = performance.now();
   const moment = { nodes: new Map() };
   try {
-    for (const raw of await read("/v1/nodes", { fields: FIELDS, ...query })) {
+    const readWith = (wanted) => read("/v1/nodes", { ...wanted, ...query });
+    for (const raw of await readNodes(FIELDS, readWith)) {
       const meta = raw.Meta ?? {};
       const { state, isOpen } = conditionOf(raw);
       moment.nodes.set(raw.ID, { id: raw.ID, ...placeOf(raw), meta, state, isOpen });

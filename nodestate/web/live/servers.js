@@ -33,6 +33,11 @@ export const alarms = () =>
   diagnosis.Findings.filter((one) => ["critical", "warning"].includes(one.Severity));
 export const pause = () => alarms().find((one) => one.Check === "scheduler-paused");
 
+addEventListener("signout", () => {
+  samples.length = 0;
+  diagnosis = { Findings: [] };
+});
+
 export async function startSampling(isWatched) {
   // A server that is cut off gives its old fleet at once, but a sample may take seconds.
   hasLeader = await knowsLeader(currentOrigin()).catch(() => true);
@@ -52,11 +57,13 @@ export async function startSampling(isWatched) {
 
 async function readServers() {
   const options = { signal: AbortSignal.timeout(ANSWER_MS_MAX) };
+  const { number } = session;
   const [members, found] = await Promise.all([
     read("/v1/metrics/servers", { prefix: PREFIX }, options),
     // Without the usual signal: a move to another server must not pass for silence.
     read("/v1/status/doctor", {}, {}),
   ]);
+  if (session.number !== number) return []; // asked with the token before
   diagnosis = found;
   hasLeader = Boolean(found.Leader);
   return members.map(toServer);

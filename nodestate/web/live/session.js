@@ -1,7 +1,10 @@
 // Keeps the copy of the fleet current: note the index, read the lists, then follow the
 // event stream from that index, on any server. After a gap everything is read again.
+//
+// A session is one token's use of the page, and `forget` is the only end of it.
 import {
   ApiError,
+  CURRENT,
   currentServerLeft,
   read,
   readList,
@@ -13,6 +16,7 @@ import {
 } from "./api.js";
 import { failureOf } from "./failures.js";
 import * as store from "./fleet.js";
+import { readNodes } from "./nodelist.js";
 import { clearPast, loadTurns, noteTurns } from "./past.js";
 import { redraw, redrawSoon } from "./redraw.js";
 
@@ -22,6 +26,8 @@ const RETRY_MS_MAX = 3000;
 const SILENCE_MS_MAX = 45_000;
 /** Long enough to try each of five servers once. */
 const PROBLEM_KEPT_MS = 5 * RETRY_MS_MAX;
+/** No stream tells a token for variables alone that it was deleted, or has expired. */
+const TOKEN_CHECK_MS = 3000;
 const REFRESH_MS = 30_000;
 const RESTARTING_MAX = 1000;
 const ALL = { namespace: "*" };
@@ -31,6 +37,10 @@ const { fleet } = store;
 export const session = {
   /** "loading", "live", or "denied" until another token is given. */
   phase: "loading",
+  /** Rises when a session ends. It is the key of all views, which so lose their state. */
+  number: 0,
+  /** Whether the servers have refused the last token, which is then no longer stored. */
+  wasRefused: false,
   /** Since when the stream is broken, and why; 0 while it works. */
   lostAt: 0,
   problem: "",
@@ -70,38 +80,54 @@ export const may = {
 
 /** The last entry that the copy has; null when the lists have to be read. */
 let index = null;
+let secret = token.get();
 let running = new AbortController();
 let readingTurns = new AbortController();
 let problemAt = 0;
 
 export function startSession() {
   document.addEventListener("visibilitychange", restart);
+  setInterval(() => checkToken().catch(retryLater), TOKEN_CHECK_MS);
   setInterval(() => refresh().catch(retryLater), REFRESH_MS);
   restart();
 }
 
-export function signIn(secret) {
-  if (!secret) dispatchEvent(new Event("signout"));
-  token.set(secret);
+/** With an empty secret, sign out. */
+export function signIn(next) {
+  token.set(next);
   forget("loading");
   restart();
 }
 
+function deny() {
+  session.wasRefused = Boolean(token.get());
+  token.set("");
+  forget("denied");
+}
+
+/** Drop all that was read or typed. What a module keeps of it, it drops at "signout". */
 function forget(phase) {
+  const wasLive = session.phase === "live";
   readingTurns.abort();
   running.abort();
-  Object.assign(session, { phase, permissions: null, lostAt: 0 });
+  Object.assign(session, { phase, permissions: null, lostAt: 0, problem: "" });
+  session.number++;
+  secret = token.get();
   index = null;
   store.clearFleet();
   clearPast();
+  if (wasLive) dispatchEvent(new Event("signout"));
   redraw();
 }
 
 // A browser has six connections to a server for all its tabs: a hidden tab holds none.
 function restart() {
+  // "Back" brings this page out of the browser's cache, also after a later page of the same
+  // tab has signed out, or has signed somebody else in.
+  if (token.get() !== secret) forget("loading");
   running.abort();
   running = new AbortController();
-  if (!document.hidden) run(running.signal);
+  if (!document.hidden && session.phase !== "denied") run(running.signal);
   redraw();
 }
 
@@ -109,15 +135,12 @@ async function run(signal) {
   while (!signal.aborted) {
     try {
       await readPermissions(signal);
-      if (topics().length) {
-        if (index === null) await load(signal);
-        await follow(signal);
-      } else {
-        await idle();
-      }
+      if (!topics().length) return idle();
+      if (index === null) await load(signal);
+      await follow(signal);
     } catch (error) {
       if (signal.aborted) return;
-      if (error.status === 403) return forget("denied");
+      if (error.status === 403) return deny();
       // Of the servers that are tried in turn, one that gives a reason is worth quoting.
       const problem = error.status ? error.message : "";
       if (problem) problemAt = Date.now();
@@ -130,23 +153,31 @@ async function run(signal) {
   }
 }
 
+/** Returns whether they have changed so that all has to be read again. */
 async function readPermissions(signal) {
-  const permissions = await read("/v1/acl/permissions");
+  const path = "/v1/acl/permissions";
+  const permissions = await read(path).catch((error) => {
+    if (error.status !== 403 || !token.get()) throw error;
+    // A follower that lags may not know a new token yet.
+    return read(path, CURRENT).catch(() => Promise.reject(error));
+  });
   signal.throwIfAborted();
   const hasChanged = JSON.stringify(permissions) !== JSON.stringify(session.permissions);
   session.permissions = permissions;
-  if (hasChanged && !may.doAnything()) index = null;
   if (!topics().length && !may.withVariables("list", "read", "write", "destroy")) {
     throw new ApiError(403, "Permission denied");
   }
+  const isOutdated = hasChanged && !may.doAnything();
+  if (isOutdated) index = null;
+  return isOutdated;
 }
 
 /** A token that is only for variables has no events to follow. */
-async function idle() {
-  store.clearFleet();
+function idle() {
+  if (index === null) store.clearFleet();
+  index = 0;
   Object.assign(session, { phase: "live", lostAt: 0 });
   redrawSoon();
-  await sleep(REFRESH_MS);
 }
 
 /** The topics that the token may follow: nodes, jobs and the ones that are given. */
@@ -189,7 +220,7 @@ async function load(signal) {
     { method: "HEAD" },
   );
   const [nodes, allocations, jobs, deployments, failures] = await Promise.all([
-    readAllowed("/v1/nodes", { fields: store.NODE_FIELDS }),
+    readNodes(store.NODE_FIELDS, (query) => readAllowed("/v1/nodes", query)),
     readAllowed(
       "/v1/allocations",
       { ...ALL, fields: store.ALLOCATION_FIELDS },
@@ -272,11 +303,23 @@ function apply({ Topic: topic, Type: type, Payload: payload, JobVersion: version
 
 const retryLater = (error) => console.warn("refresh failed, will be retried:", error);
 
+async function checkToken() {
+  const { signal } = running;
+  if (document.hidden || session.phase !== "live" || session.lostAt) return;
+  try {
+    if (await readPermissions(signal)) restart();
+  } catch (error) {
+    if (signal.aborted) return;
+    if (error.status === 403) deny();
+    // Without a stream, nothing else would notice that the servers are gone.
+    else if (!topics().length) restart();
+    else throw error;
+  }
+}
+
 async function refresh() {
   if (document.hidden || session.phase !== "live" || session.lostAt) return;
-  await readPermissions(running.signal);
-  if (index === null) restart();
-  else await Promise.all([dropRemovedJobs(), refreshUse()]);
+  await Promise.all([dropRemovedJobs(), refreshUse()]);
 }
 
 async function dropRemovedJobs() {

@@ -20,7 +20,7 @@ export function accessLabel() {
 export function AccessView() {
   const { permissions } = session;
   if (session.phase === "denied") {
-    const title = token.get()
+    const title = session.wasRefused
       ? "This token is unknown, expired or may read nothing"
       : "This cluster asks for a token";
     return html`

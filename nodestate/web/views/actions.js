@@ -20,6 +20,8 @@ export function showToast(next) {
   redraw();
 }
 
+addEventListener("signout", () => showToast(null));
+
 const explain = (error) =>
   error.status === 403
     ? `Not allowed, and nothing was changed: ${error.message}`

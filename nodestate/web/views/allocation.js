@@ -35,7 +35,7 @@ import { AllocationServices } from "./services.js";
 import { ShellButton } from "./shell-button.js";
 import { AllocationFailure } from "./why.js";
 
-const Shell = lazy(() => import("./shell.js"), "Shell");
+const Shell = lazy(() => import("./shell.js"), "Shell", { isLarge: true });
 const STATS_REREAD_MS = 3000;
 const MATCHES_MAX = 20;
 const SIGNALS = ["SIGHUP", "SIGINT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGKILL"];

@@ -50,7 +50,8 @@ export function useHistory(query, options) {
     const wanted = {
       ...options,
       query,
-      version: "version" in options ? () => latest.current.version : null,
+      version:
+        "version" in options ? () => `${fleet.copyVersion} ${latest.current.version}` : null,
       isPaused: () => latest.current.isPaused,
     };
     sleep(query.text || query.until ? TYPING_MS : 0).then(() =>
@@ -110,7 +111,7 @@ export function HistoryView() {
       </header>
       ${known?.Problem && html`<p class="notice grave">${capitalize(known.Problem)}.</p>`}
       ${known?.Gaps.length > 0 && html`<p class="notice">${gaps(known.Gaps)}</p>`}
-      <${Restores} ...${read} />
+      <${Restores} ...${read} isOfRecord=${Boolean(id || name)} />
       ${read.error?.status !== 501 && html`<${Filters} lines=${lines} />`}
       <div class="rows changes" key=${before}>
         ${[...days].flatMap(ofDay)}
@@ -135,13 +136,16 @@ const reach = (known, isPaused) =>
 const gaps = (all) =>
   `This server lacks the entries ${some(all.map((gap) => `${gap.FirstIndex} to ${gap.LastIndex}`))}. Another server may have them.`;
 
-/** No line of a single record shows a restore. Without `lines`, `known` is another record's. */
-function Restores({ lines, known }) {
-  const [last, ...earlier] = (lines && known?.Restores) || [];
+/** The restores that no line shows. Without `lines`, `known` is another query's. */
+export function Restores({ lines, known, isOfRecord }) {
+  const isShown = ({ Index: index }) =>
+    lines.some(({ kind, changes }) => kind === "restore" && changes[0].index === index);
+  const [last, ...earlier] = (lines && known?.Restores.filter((one) => !isShown(one))) || [];
   if (!last) return null;
   const who = last.ActorName ? ` by ${last.ActorName}` : "";
   const more = earlier.length ? ` So may ${plural(earlier.length, "earlier restore")}.` : "";
-  const text = `A snapshot was restored${who} (${moment(Date.parse(last.Time))}), which may have changed this record.${more}`;
+  const effect = isOfRecord ? "changed this record" : "undone the changes before it";
+  const text = `A snapshot was restored${who} (${moment(Date.parse(last.Time))}), which may have ${effect}.${more}`;
   return html`<p class="notice">${text}</p>`;
 }
 
@@ -274,7 +278,7 @@ export function RecordHistory({ history, events = [], Title = "h2" }) {
   return html`
     <section>
       <${Title}>History${lines.length > 0 && html`<a href=${history.href}>All changes</a>`}<//>
-      <${Restores} ...${history} />
+      <${Restores} ...${history} isOfRecord />
       <${Events} events=${(hasEvents ? events : lines).map(told)} />
       ${!hasEvents && html`<${NoLines} ...${history} />`}
     </section>

@@ -1,5 +1,5 @@
 // Signing in by the link of `ui -authenticate`, which has a one-time token as `?ott=`.
-import { html } from "../html.js";
+import { html, useEffect } from "../html.js";
 import { token, write } from "../live/api.js";
 import { redraw } from "../live/redraw.js";
 import { session, signIn } from "../live/session.js";
@@ -46,6 +46,9 @@ async function exchange(secret) {
 
 export function InvitationView() {
   const { secret, problem } = invitation;
+  // The stored token has turned out to be dead, so there is nothing to keep.
+  const isUnopposed = Boolean(secret) && session.phase === "denied";
+  useEffect(() => void (isUnopposed && exchange(secret)), [isUnopposed]);
   const leave = (label) => html`
     <button class="button main" onClick=${() => show(null)}>${label}</button>
   `;
@@ -58,8 +61,8 @@ export function InvitationView() {
       <//>
     `;
   }
-  if (!secret) return html`<${Blank} title="Signing in…" />`;
-  const name = session.permissions?.Name;
+  if (!secret || !session.permissions) return html`<${Blank} title="Signing in…" />`;
+  const name = session.permissions.Name;
   return html`
     <${Blank} title="This link would replace your token">
       <p>You are signed in${name && ` as ${name}`}. Switch only if you have made the link yourself: its maker may read what you write with its token.</p>

@@ -21,7 +21,7 @@ import { Bar, Blank, Command, Filter, filterText, Paged, Sign } from "./parts.js
 /** A shorter list needs no filter. */
 const UNFILTERED_MAX = 12;
 
-export const JobPage = lazy(() => import("./job.js"), "JobPage");
+const JobPage = lazy(() => import("./job.js"), "JobPage");
 const Editor = lazy(() => import("./editor.js"), "Editor");
 const RowNotes = lazy(() => import("./why.js"), "RowNotes");
 const hasFailures = (job) => workOf(job).troubled.length > 0;

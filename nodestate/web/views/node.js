@@ -19,7 +19,6 @@ import {
   allocationsOn,
   conditionOf,
   fleet,
-  hasDriver,
   isInMaintenance,
   isLive,
   outageInEvents,
@@ -51,7 +50,7 @@ import {
 } from "./parts.js";
 import { Resources } from "./resources.js";
 
-export const NodeOutages = lazy(() => import("./outages.js"), "NodeOutages");
+const NodeOutages = lazy(() => import("./outages.js"), "NodeOutages");
 const SIMULATED = "The node is simulated, so its use is made up from what is reserved.";
 const CLOSE = { label: "Close to new work", key: "c", Form: CloseForm };
 const OPEN = { label: "Open", key: "o", Form: OpenForm };
@@ -100,6 +99,7 @@ const CAUSE_WORDS = {
 
 const AVOIDED_WORDS = {
   unreachable: "No server hears its agent",
+  driverless: "It has no healthy driver",
   "read-only": "Its disk is read-only",
 };
 
@@ -121,8 +121,11 @@ export function NodePanel({ id, at }) {
   // After a drain that found it closed, the node is closed for the earlier reason.
   const told = (history.lines ?? []).filter((one) => node?.isDraining || !foundItClosed(one));
   // Why it is closed is in the last change that closed it, unless one has opened it since.
+  // A restore may have undone the changes before it, but it brings back the node's events.
+  const restoredIndex = history.known?.Restores[0]?.Index ?? 0;
+  const lasting = told.filter(({ index }) => index > restoredIndex);
   const turn =
-    told.find(({ verb }) =>
+    lasting.find(({ verb }) =>
       /^(closed|began to drain|opened|joined)|open again/.test(verb),
     ) ?? events.find(({ verb }) => /^(Closed|Drain started|Opened)/.test(verb));
   const cause = /^(closed|began|drain)/i.test(turn?.verb) ? turn : null;
@@ -167,14 +170,8 @@ function Condition({ node, record, cause, outage, isPast }) {
   const closed = held ? ` ${heldBy(holds)}` : `${by} until somebody opens it${why}`;
   const maintenance = isInMaintenance(node) ? held || ` Closed${closed}.` : "";
   const since = outage?.from > 0 ? ` since ${when(outage.from)}` : "";
-  // The list of nodes has no drivers, so only the node's own record can tell.
-  let takes = ".";
-  if (record)
-    takes = hasDriver(record)
-      ? ". Takes new work."
-      : ", but it has no healthy driver, so no task can run here.";
   const rest = {
-    ready: takes,
+    ready: ". Takes new work.",
     avoided: `. ${AVOIDED_WORDS[node.avoidedFor]}, so new work avoids it. What runs here stays.`,
     starting: ". Its agent has registered and is not ready yet.",
     down: `${since}. Its agent sends no heartbeats.${maintenance}`,

@@ -19,7 +19,14 @@ import { may } from "../live/session.js";
 import { address, jobLink, link, nodeLink, route } from "../route.js";
 import { awaitsPromotion } from "./deployment.js";
 import { ruleLink, Rules } from "./health.js";
-import { lineLink, LineText, NoLines, TOLD_KINDS, useHistory } from "./history.js";
+import {
+  lineLink,
+  LineText,
+  NoLines,
+  Restores,
+  TOLD_KINDS,
+  useHistory,
+} from "./history.js";
 import { HoldSummary } from "./holds.js";
 import { Paged, Sign, UnplacedReason, useRecord } from "./parts.js";
 import { signOf } from "./servers.js";
@@ -50,6 +57,7 @@ export function Overview({ at }) {
           ${at ? "What led up to it" : "As it happens"}
           <a href=${address(["history"], { until: at })}>All changes</a>
         </h2>
+        <${Restores} ...${history} />
         ${history.lines?.slice(0, FEED_LINES).map(feedRow)}
         <${NoLines} ...${history} empty="Nothing but routine lately." />
       </section>

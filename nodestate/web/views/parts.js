@@ -4,6 +4,7 @@ import { html, useEffect, useLayoutEffect, useRef, useState } from "../html.js";
 import { readUntil, sleep } from "../live/api.js";
 import {
   failuresOf,
+  fleet,
   hasFailed,
   isLive,
   MISSING_DRIVERS,
@@ -25,8 +26,8 @@ const SQUARES_MAX = 24;
 export function useRecord(path, query, version, options = {}) {
   const [result, setResult] = useState({});
   const wanted = useRef();
-  wanted.current = version;
   const asked = JSON.stringify([query, options]);
+  wanted.current = `${fleet.copyVersion} ${version}`;
   useEffect(() => {
     if (!path) return;
     const unmounted = new AbortController();
@@ -68,6 +69,30 @@ export function UnplacedReason({ job }) {
   const path = lacksDrivers && `/v1/job/${encodeURIComponent(job.name)}`;
   const { record } = useRecord(path, { namespace: job.namespace }, job.index);
   return metrics ? whyUnplaced(metrics, record, group)[0] : "waiting for the scheduler";
+}
+
+/**
+ * Ask before typed text is dropped, while `isChanged`. Returns `close`, which calls `onClose`
+ * unless the user keeps the text, and `markSaved`, after which nothing is asked.
+ */
+export function useUnsaved(isChanged, onClose) {
+  const latest = useRef({});
+  latest.current.isChanged = isChanged;
+  const isAtStake = () => latest.current.isChanged && !latest.current.isSaved;
+  const keeps = () => isAtStake() && !confirm("Drop what you have typed?");
+  useLayoutEffect(() => {
+    const unmounted = new AbortController();
+    const { signal } = unmounted;
+    addEventListener("leave", (event) => keeps() && event.preventDefault(), { signal });
+    addEventListener("beforeunload", (event) => isAtStake() && event.preventDefault(), {
+      signal,
+    });
+    return () => unmounted.abort();
+  }, []);
+  return {
+    close: () => keeps() || onClose(),
+    markSaved: () => (latest.current.isSaved = true),
+  };
 }
 
 /** A version for `useRecord` that changes every `ms`: for what no event tells of. */

@@ -15,9 +15,18 @@ import {
   Source,
   Unread,
   useRecord,
+  useTicks,
+  useUnsaved,
 } from "./parts.js";
 import { RowLink, Table } from "./table.js";
-import { LISTED_MAX, toToken, useList } from "./tokens.js";
+import {
+  CHANGED_MEANWHILE,
+  LISTED_MAX,
+  readNow,
+  REREAD_MS,
+  toToken,
+  useList,
+} from "./tokens.js";
 
 const NAMES_SHOWN = 24;
 const EXAMPLE = `namespace "default" {
@@ -78,11 +87,15 @@ function PolicyList() {
   return html`<${AccessPage} tab="Policies" title=${title} actions=${actions}>${content}<//>`;
 }
 
-/** The roles that have a policy, and the tokens, also by a role; null until they are read. */
-function useHolders(name) {
-  const tokens = useList(may.doAnything() && "tokens").record;
-  const allRoles = useList(may.doAnything() && "roles").record;
-  if (!tokens || !allRoles) return null;
+/** Returns `holdersOf` a policy; null until they are read. */
+function useHolders(name, reads) {
+  const tokens = useList(may.doAnything() && "tokens", reads).record;
+  const allRoles = useList(may.doAnything() && "roles", reads).record;
+  return tokens && allRoles ? holdersOf(name, tokens, allRoles) : null;
+}
+
+/** The roles that have a policy, and the tokens, also by a role. */
+function holdersOf(name, tokens, allRoles) {
   const roles = allRoles.filter((role) => role.Policies.some((one) => one.Name === name));
   const roleIds = new Set(roles.map((role) => role.ID));
   const has = (token) =>
@@ -100,8 +113,10 @@ function tasksOf({ JobACL: scope }) {
 }
 
 function Policy({ name }) {
-  const { record, error } = useRecord(apiPath(name), CURRENT, 0);
-  const holders = useHolders(name);
+  const [reads, setReads] = useState(0);
+  const version = `${useTicks(REREAD_MS)} ${reads}`;
+  const { record, error } = useRecord(apiPath(name), CURRENT, version);
+  const holders = useHolders(name, reads);
   const token = (one) => html`<a href=${tokenLink(one.id)}>${one.name}</a>`;
   let content = html`<${Unread} what="this policy" error=${error} />`;
   if (record) {
@@ -123,7 +138,7 @@ function Policy({ name }) {
         <${Heading} trail=${[["Policies", policyLink()]]} title=${name}>
           <p class="dim">${record?.Description}</p>
         <//>
-        <${Actions} actions=${[record && holders && DELETE]} policy=${record} holders=${holders} />
+        <${Actions} actions=${[record && holders && DELETE]} policy=${record} holders=${holders} onChange=${() => setReads(reads + 1)} />
       </div>
       ${content}
     </div>
@@ -136,6 +151,11 @@ function PolicyForm({ onClose }) {
     value: policy[name],
     onInput: ({ target }) => setPolicy((all) => ({ ...all, [name]: target.value })),
   });
+  const isTyped = Boolean(policy.Description) || policy.Rules !== EXAMPLE;
+  const { close, markSaved } = useUnsaved(isTyped, onClose);
+  // Tokens keep the name of a policy that was deleted.
+  const holders = useHolders(policy.Name);
+  const users = holders && usersOf(policy, holders);
   async function create(reason) {
     // The API has no "create only": a write replaces the policy of that name.
     const isTaken = await read(apiPath(policy.Name), CURRENT).catch((error) => {
@@ -147,15 +167,16 @@ function PolicyForm({ onClose }) {
       error.message = error.message.replace(PREAMBLE, "");
       throw error;
     });
+    markSaved();
     go(policyLink(policy.Name));
   }
   return html`
-    <${ActionForm} submit="Create the policy" reasonHint="new team" run=${create} done="${policy.Name} is created." onClose=${onClose}>
+    <${ActionForm} submit="Create the policy" reasonHint="new team" run=${create} done="${policy.Name} is created." onClose=${close}>
       <label>
         Name
         <input required pattern="[a-zA-Z0-9\\-]{1,128}" title="At most 128 letters, digits and hyphens" ...${field("Name")} />
       </label>
-      ${policy.Name === "anonymous" && html`<p class="is-closed">This policy is for everybody who comes without a token.</p>`}
+      ${users && html`<p class="is-closed">It applies at once to ${users}.</p>`}
       <label>Description <input ...${field("Description")} /></label>
       <label>
         Rules
@@ -165,29 +186,47 @@ function PolicyForm({ onClose }) {
   `;
 }
 
-function DeleteForm({ policy, holders, onClose }) {
+/** "2 tokens (ann and eve), 1 role (crew)"; empty if nobody has the policy. */
+function usersOf(policy, { tokens, roles }) {
+  const named = (names, noun) =>
+    names.length && `${plural(names.length, noun)} (${some(names)})`;
+  const tokenNames = tokens.map((one) => one.name);
+  return join([
+    named(tokenNames, "token"),
+    named(roles, "role"),
+    tasksOf(policy),
+    policy.Name === "anonymous" && "everybody without a token",
+  ]);
+}
+
+const consentOf = (policy, holders) => `${policy.ModifyIndex} ${usersOf(policy, holders)}`;
+
+function DeleteForm({ policy, holders, onChange, onClose }) {
+  if (!policy || !holders) return null; // somebody else was quicker
   const { Name: name } = policy;
+  const consent = consentOf(policy, holders);
   async function remove(reason) {
-    await write(apiPath(name), undefined, { method: "DELETE", reason });
+    try {
+      const [now, tokens, roles] = await Promise.all([
+        read(apiPath(name), CURRENT),
+        readNow("tokens"),
+        readNow("roles"),
+      ]);
+      if (consentOf(now, holdersOf(name, tokens, roles)) !== consent) {
+        throw new Error(CHANGED_MEANWHILE);
+      }
+      await write(apiPath(name), undefined, { method: "DELETE", reason });
+    } finally {
+      onChange();
+    }
     go(policyLink());
   }
-  const named = (names, noun) =>
-    names?.length && `${plural(names.length, noun)} (${some(names)})`;
-  const users = join([
-    named(
-      holders?.tokens.map((one) => one.name),
-      "token",
-    ),
-    named(holders?.roles, "role"),
-    tasksOf(policy),
-    name === "anonymous" && "everybody without a token",
-  ]);
-  const unused =
-    !holders || holders.isPartial
-      ? "Not all tokens could be checked: it may be in use."
-      : "No token, role or task has it.";
+  const users = usersOf(policy, holders);
+  const unused = holders.isPartial
+    ? "Not all tokens could be checked: it may be in use."
+    : "No token, role or task has it.";
   return html`
-    <${ActionForm} submit="Delete ${name}" reasonHint="unused" run=${remove} done="${name} is deleted." onClose=${onClose}>
+    <${ActionForm} submit="Delete ${name}" consent=${consent} reasonHint="unused" run=${remove} done="${name} is deleted." onClose=${onClose}>
       ${users ? html`<p class="is-down">It is in use by ${users}. What it allows or denies ends at once.</p>` : html`<p>${unused}</p>`}
     <//>
   `;

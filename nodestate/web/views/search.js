@@ -12,6 +12,7 @@ import {
   link,
   nodeLink,
   serviceLink,
+  setParams,
   variableLink,
 } from "../route.js";
 import { Sign } from "./parts.js";
@@ -25,6 +26,11 @@ const LABEL = "Find a node, job, allocation, service or variable";
 
 /** The map lights what matches while it is typed. */
 export const search = { typed: "" };
+
+addEventListener("signout", () => {
+  search.typed = "";
+  setParams({ q: "" }, { replace: true });
+});
 
 const shortestFirst = (a, b) => a.name.length - b.name.length || byName(a, b);
 const first = (records, order = shortestFirst) =>
@@ -119,7 +125,7 @@ async function askForVariables(signal, text) {
 function useAsked(typed) {
   const [asked, setAsked] = useState({ typed: "", answers: [] });
   useEffect(() => {
-    if (!typed) return setAsked({ typed, answers: [] }); // the next search may have another token
+    if (!typed) return setAsked({ typed, answers: [] });
     const outdated = new AbortController();
     const { signal } = outdated;
     sleep(TYPING_PAUSE_MS).then(async () => {

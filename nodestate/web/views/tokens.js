@@ -3,7 +3,7 @@
 import { byName, join, plural, shortId, span, when } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../html.js";
 import { useStyle } from "../lazy.js";
-import { CURRENT, write } from "../live/api.js";
+import { CURRENT, read, write } from "../live/api.js";
 import { may, session, signIn } from "../live/session.js";
 import { go, route } from "../route.js";
 import { AccessPage, policyLink, tokenLink } from "./access-page.js";
@@ -25,19 +25,21 @@ import { RowLink, Table } from "./table.js";
 
 useStyle("access");
 
-const REREAD_MS = 10_000;
+export const REREAD_MS = 10_000;
 export const LISTED_MAX = 10_000;
 const BOXES_SHOWN = 24;
 const NEW = { label: "New token", Form: TokenForm };
 const DELETE = { label: "Delete", Form: DeleteForm };
 
+const LISTED = { ...CURRENT, per_page: LISTED_MAX };
+export const CHANGED_MEANWHILE = "Somebody has changed the access rules, so nothing was done.";
+
 /** Read "tokens", "policies" or "roles". A write shows at once. */
 export const useList = (noun, writes = 0) =>
-  useRecord(
-    noun && `/v1/acl/${noun}`,
-    { ...CURRENT, per_page: LISTED_MAX },
-    `${useTicks(REREAD_MS)} ${writes}`,
-  );
+  useRecord(noun && `/v1/acl/${noun}`, LISTED, `${useTicks(REREAD_MS)} ${writes}`);
+
+/** The API has no compare-and-set for these, so a form reads them again before it writes. */
+export const readNow = (noun) => read(`/v1/acl/${noun}`, LISTED);
 
 export function toToken(raw) {
   const endsAt = Date.parse(raw.ExpirationTime) || Infinity;
@@ -202,21 +204,36 @@ function TokenForm({ onMade, onChange, onClose }) {
   });
   const set = (name) => (value) => setFields((all) => ({ ...all, [name]: value }));
   const typed = (name) => (event) => set(name)(event.target.value);
-  const policies = useList("policies");
-  const roles = useList("roles").record ?? [];
+  const [reads, setReads] = useState(0);
+  const policies = useList("policies", reads);
+  const roles = useList("roles", reads).record ?? [];
   const isClient = fields.type === "client";
+  // A policy or role that is deleted meanwhile loses its box, and must not be sent unseen.
+  const among = (records = [], names) =>
+    names.filter((name) => records.some((one) => one.Name === name));
+  const ticked = {
+    policies: among(policies.record, fields.policies),
+    roles: among(roles, fields.roles),
+  };
+  const goneOf = (noun) => fields[noun].filter((name) => !ticked[noun].includes(name));
+  const gone = join([...goneOf("policies"), ...goneOf("roles")]);
 
   async function create(reason) {
-    if (isClient && !fields.policies.length && !fields.roles.length) {
+    if (isClient && !ticked.policies.length && !ticked.roles.length) {
       throw new Error("A client token needs a policy or a role.");
+    }
+    for (const [noun, names] of Object.entries(ticked)) {
+      if (among(await readNow(noun), names).length === names.length) continue;
+      setReads(reads + 1);
+      throw new Error(CHANGED_MEANWHILE);
     }
     const body = {
       Name: fields.name.trim(),
       Type: fields.type,
       ExpirationTTL: fields.ttl.trim(),
       ...(isClient && {
-        Policies: fields.policies,
-        Roles: fields.roles.map((Name) => ({ Name })),
+        Policies: ticked.policies,
+        Roles: ticked.roles.map((Name) => ({ Name })),
       }),
     };
     const made = await write("/v1/acl/token", body, { reason }).finally(onChange);
@@ -238,13 +255,14 @@ function TokenForm({ onMade, onChange, onClose }) {
     grants = html`<p class="dim">There is no policy yet: make one under “Policies” first.</p>`;
   }
   return html`
-    <${ActionForm} submit="Create the token" reasonHint="new colleague" run=${create} onClose=${onClose}>
+    <${ActionForm} submit="Create the token" consent=${gone} reasonHint="new colleague" run=${create} onClose=${onClose}>
       <label>
         Name
         <input required placeholder="Who uses it: the history shows this" value=${fields.name} onInput=${typed("name")} />
       </label>
       <${Choice} label="Type" options=${["client", "management"]} value=${fields.type} onChoose=${set("type")} />
       ${grants}
+      ${gone && html`<p class="is-closed">Deleted meanwhile, and left out: ${gone}.</p>`}
       <label>
         Expires after
         <input placeholder="e.g. 8h; never, if left empty" value=${fields.ttl} onInput=${typed("ttl")} />
@@ -253,25 +271,41 @@ function TokenForm({ onMade, onChange, onClose }) {
   `;
 }
 
-function DeleteForm({ token, tokens, onChange, onClose }) {
-  if (!token) return null; // somebody else was quicker
-  async function remove(reason) {
-    const options = { method: "DELETE", reason };
-    await write(`/v1/acl/token/${token.id}`, undefined, options).finally(onChange);
-    go(tokenLink());
-    if (token.isOwn) signIn("");
-  }
+/** What is said of the deletion of a token, given all `tokens`. */
+function warningsOf(id, tokens) {
+  const token = tokens.find((one) => one.id === id);
+  if (!token) return [];
   const others = tokens.filter(
     (one) => one !== token && one.isManagement && !one.isExpired,
   );
   const isLasting = (one) => one.endsAt === Infinity;
   const isLast =
     token.isManagement && (!others.length || (isLasting(token) && !others.some(isLasting)));
+  return [
+    token.isOwn && "It is the token in use here: you will be signed out.",
+    isLast &&
+      `It is the last management token${others.length ? " that does not expire" : ""}. For a new one, somebody has to reset the ACL bootstrap on the leader's disk.`,
+  ].filter(Boolean);
+}
+
+function DeleteForm({ token, tokens, onChange, onClose }) {
+  if (!token) return null; // somebody else was quicker
+  const warnings = warningsOf(token.id, tokens);
+  async function remove(reason) {
+    try {
+      const now = warningsOf(token.id, (await readNow("tokens")).map(toToken));
+      if (join(now) !== join(warnings)) throw new Error(CHANGED_MEANWHILE);
+      await write(`/v1/acl/token/${token.id}`, undefined, { method: "DELETE", reason });
+    } finally {
+      onChange();
+    }
+    go(tokenLink());
+    if (token.isOwn) signIn("");
+  }
   return html`
-    <${ActionForm} submit="Delete ${token.name}" reasonHint="has left" run=${remove} done="${token.name} is deleted." onClose=${onClose}>
+    <${ActionForm} submit="Delete ${token.name}" consent=${join(warnings)} reasonHint="has left" run=${remove} done="${token.name} is deleted." onClose=${onClose}>
       <p>Whoever uses it is refused at once. This cannot be undone.</p>
-      ${token.isOwn && html`<p class="is-down">It is the token in use here: you will be signed out.</p>`}
-      ${isLast && html`<p class="is-down">It is the last management token${others.length > 0 && " that does not expire"}. For a new one, somebody has to reset the ACL bootstrap on the leader's disk.</p>`}
+      ${warnings.map((text) => html`<p class="is-down">${text}</p>`)}
     <//>
   `;
 }

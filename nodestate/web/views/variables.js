@@ -1,7 +1,7 @@
 // Variables. Their values live only in the state of the component that has read them:
 // never in the address or in storage, and in the document only once they are asked for.
 import { byName, join, plural, when } from "../format.js";
-import { html, useState } from "../html.js";
+import { html, useRef, useState } from "../html.js";
 import { CURRENT, write } from "../live/api.js";
 import { may, session } from "../live/session.js";
 import { address, go, route, splitKey, variableLink } from "../route.js";
@@ -14,6 +14,7 @@ import {
   Unread,
   useRecord,
   useTicks,
+  useUnsaved,
 } from "./parts.js";
 import { RowLink, Table } from "./table.js";
 
@@ -22,6 +23,7 @@ const LIST_REREAD_MS = 10_000;
 const LISTED_MAX = 20_000;
 const PATH_PATTERN = "[a-zA-Z0-9_~\\/\\-]{1,128}";
 const HIDDEN = "••••••••";
+const BLANK = { name: "", value: "", isShown: true };
 
 const NEW = { label: "New variable", Form: VariableForm };
 const OPEN = { label: "Open by path", Form: OpenForm };
@@ -276,8 +278,8 @@ async function change({ path, namespace }, cas, method, body, reason, onChange) 
       );
     }
     throw new Error(
-      cas
-        ? "Somebody has changed or deleted it meanwhile. Nothing was changed: cancel to see it as it is now."
+      cas || method === "DELETE"
+        ? "Somebody has changed or deleted it meanwhile, so nothing was done."
         : "There is a variable at this path already. Nothing was changed.",
     );
   } finally {
@@ -285,20 +287,70 @@ async function change({ path, namespace }, cas, method, body, reason, onChange) 
   }
 }
 
+const asInTextArea = (value) => value.replace(/\r\n?/g, "\n");
+
+/**
+ * Put into `value` what was changed in its text area, which now has `text`. A text area turns
+ * every line end into LF, so its text cannot be taken as it is.
+ */
+function withEdit(value, text) {
+  const units = value.match(/\r\n|[^]/g) ?? [];
+  const before = asInTextArea(value);
+  const shortest = Math.min(before.length, text.length);
+  let [head, tail] = [0, 0];
+  while (head < shortest && before[head] === text[head]) head++;
+  while (head + tail < shortest && before.at(-1 - tail) === text.at(-1 - tail)) tail++;
+  const start = units.slice(0, head).join("");
+  const end = units.slice(units.length - tail).join("");
+  const lineEnd = /\r\n?|\n/.exec(start + end)?.[0] ?? "\n";
+  return start + text.slice(head, text.length - tail).replaceAll("\n", lineEnd) + end;
+}
+
+/** The rows of the form: the `stored` items, with the user's `edits` laid over them. */
+function itemsOf(stored, edits) {
+  const items = new Map([...stored].map(([id, value]) => [id, { id, name: id, value }]));
+  for (const [id, edit] of edits) {
+    const isOnlyShown = !edit.isRemoved && !("value" in edit);
+    if (isOnlyShown && !items.has(id)) continue; // somebody has removed it
+    items.set(id, { id, ...items.get(id), ...edit });
+  }
+  return [...items.values()].filter((item) => !item.isRemoved);
+}
+
+/** What saving does to the changes that others have made since the form was opened. */
+function clashOf(opened, stored, items) {
+  const saved = new Map(items.map(({ name, value }) => [name, value]));
+  const keys = new Set([...opened.keys(), ...stored.keys()]);
+  const theirs = [...keys].filter((key) => opened.get(key) !== stored.get(key));
+  if (!theirs.length) return "";
+  const undone = theirs.filter((key) => saved.get(key) !== stored.get(key));
+  const outcome = undone.length ? `overwrites their ${join(undone)}` : "keeps their changes";
+  return `Others have changed ${join(theirs)} since you began. Saving ${outcome}.`;
+}
+
 function VariableForm({ path, namespace, record, onChange, onClose }) {
-  // What the form started from, even if the variable is read again meanwhile.
-  const [original] = useState(record);
+  const [opened] = useState(record);
+  // The items of a variable that is deleted meanwhile stay in the form.
+  const latest = useRef();
+  latest.current = record ?? latest.current;
+  const itemMap = (variable) => new Map(Object.entries(variable?.Items ?? {}));
+  const stored = itemMap(latest.current);
   const [place, placeFields] = usePlace({ path, namespace });
-  const blank = () => ({ id: Math.random(), name: "", value: "", isShown: true });
-  const [items, setItems] = useState(() =>
-    original
-      ? Object.entries(original.Items).map(([name, value]) => ({ id: name, name, value }))
-      : [blank()],
-  );
-  const edit = (item, changes) =>
-    setItems((all) =>
-      all.map((one) => (one.id === item.id ? { ...one, ...changes } : one)),
-    );
+  // Only what the user has touched is kept here, so it outlasts a conflict.
+  const [edits, setEdits] = useState(() => new Map(opened ? [] : [[0, BLANK]]));
+  const items = itemsOf(stored, edits);
+  const edit = ({ id }, changes) =>
+    setEdits((all) => new Map(all).set(id, { ...all.get(id), ...changes }));
+  const type = (item, changes) =>
+    edit(item, { name: item.name, value: item.value, ...changes });
+  const isTyped = ({ id, name, value }) =>
+    stored.has(id) ? name !== id || value !== stored.get(id) : Boolean(name || value);
+  const { close, markSaved } = useUnsaved(items.some(isTyped), onClose);
+  const cas = record?.ModifyIndex ?? 0;
+  const clash =
+    opened && !record
+      ? "Somebody has deleted it since you began. Saving creates it again."
+      : clashOf(itemMap(opened), stored, items);
 
   async function save(reason) {
     const names = items.map((item) => item.name);
@@ -307,8 +359,9 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
     const body = {
       Items: Object.fromEntries(items.map(({ name, value }) => [name, value])),
     };
-    await change(place, original?.ModifyIndex ?? 0, "PUT", body, reason, onChange);
-    if (!original) go(variableLink(place.path, place.namespace));
+    await change(place, cas, "PUT", body, reason, onChange);
+    markSaved();
+    if (!opened) go(variableLink(place.path, place.namespace));
   }
   // Spelling is not checked: some browsers send what they check to a server.
   const valueField = (item) => html`
@@ -319,8 +372,8 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
       autocomplete="off"
       autocapitalize="off"
       spellcheck=${false}
-      value=${item.value}
-      onInput=${(event) => edit(item, { value: event.target.value })}
+      value=${asInTextArea(item.value)}
+      onInput=${(event) => type(item, { value: withEdit(item.value, event.target.value) })}
     />
   `;
   const row = (item) => html`
@@ -331,7 +384,7 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
         placeholder="Key"
         spellcheck=${false}
         value=${item.name}
-        onInput=${(event) => edit(item, { name: event.target.value })}
+        onInput=${(event) => type(item, { name: event.target.value })}
       />
       ${
         item.isShown
@@ -347,7 +400,7 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
         class="icon"
         aria-label="Remove ${item.name || "the new key"}"
         disabled=${items.length === 1}
-        onClick=${() => setItems(items.filter((one) => one !== item))}
+        onClick=${() => edit(item, { isRemoved: true })}
       >
         ×
       </button>
@@ -355,31 +408,36 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
   `;
   return html`
     <${ActionForm}
-      submit="${original ? "Save" : "Create"} ${place.path}"
+      submit="${opened ? "Save" : "Create"} ${place.path}"
       reasonHint="rotated"
+      consent=${String(cas)}
       run=${save}
       done="${place.path} is saved."
-      onClose=${onClose}
+      onClose=${close}
     >
-      ${!original && placeFields} ${items.map(row)}
+      ${!opened && placeFields} ${items.map(row)}
       <p>
-        <button type="button" class="link" onClick=${() => setItems([...items, blank()])}>
+        <button type="button" class="link" onClick=${() => edit({ id: Math.random() }, BLANK)}>
           Add a key
         </button>
       </p>
+      ${clash && html`<p class="is-closed">${clash}</p>`}
     <//>
   `;
 }
 
 function DeleteForm({ path, namespace, record, onChange, onClose }) {
-  const [cas] = useState(record?.ModifyIndex);
+  // Without the right to read it, there is no index to go by.
+  const [wasRead] = useState(Boolean(record));
+  const cas = record?.ModifyIndex ?? (wasRead ? 0 : undefined);
+  const keys = Object.keys(record?.Items ?? {});
   async function remove(reason) {
     await change({ path, namespace }, cas, "DELETE", undefined, reason, onChange);
     go(folderLink(path.split("/").slice(0, -1)));
   }
   return html`
-    <${ActionForm} submit="Delete ${path}" reasonHint="unused" run=${remove} done="${path} is deleted." onClose=${onClose}>
-      <p>Its values are gone for good. Templates that read it are affected at once.</p>
+    <${ActionForm} submit="Delete ${path}" consent=${String(cas)} reasonHint="unused" run=${remove} done="${path} is deleted." onClose=${onClose}>
+      <p>Its values in the namespace ${namespace} are gone for good${keys.length > 0 && `: ${join(keys)}`}. Templates that read it are affected at once.</p>
     <//>
   `;
 }

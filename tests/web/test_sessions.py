@@ -1,0 +1,165 @@
+"""Tests that the end of a session clears the page, and that a session outlasts a server."""
+
+import pytest
+from playwright.sync_api import expect
+
+from cluster.workload.fleet import make_fleet, node_id
+from nodestate.client import SyncClient
+from nodestate.client.acl import TokenSpec
+from nodestate.client_tls import client_context
+from nodestate.local.processes import ServerProcess, lay_out, stop_all
+from nodestate.testing import running_cluster
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.waiting import until
+from tests.web.driving import (
+    click,
+    client_tokens,
+    enter,
+    headline,
+    main,
+    sign_in,
+    visit,
+)
+
+pytestmark = pytest.mark.release
+
+RUNS_JOBS = 'namespace "default" { policy = "write" }'
+READS_VARIABLES = """namespace "default" {
+  variables { path "*" { capabilities = ["list", "read"] } }
+}"""
+SECRET = "hunter2"
+NOTICED_MS_MAX = 10_000
+
+
+@pytest.fixture(scope="module")
+def url(browser):
+    with running_cluster(settings={"acl_enabled": True}) as cluster:
+        yield cluster.url
+
+
+@pytest.fixture(scope="module")
+def root(url):
+    with SyncClient(url) as client:
+        secret = client.acl.bootstrap().secret_id
+    with SyncClient(url, token=secret) as client:
+        yield client
+
+
+def expect_refusal(page, token):
+    expect(headline(page)).to_contain_text("token is unknown", timeout=NOTICED_MS_MAX)
+    assert token.secret_id not in page.evaluate("JSON.stringify(sessionStorage)")
+
+
+@pytest.mark.parametrize("end", ["deletion", "another page of the tab"])
+def test_the_next_person_finds_no_draft(url, root, page, end):
+    tokens = client_tokens(root, ann=RUNS_JOBS, eve=RUNS_JOBS)
+    editor = main(page).locator("textarea").first
+    page.goto(f"{url}/ui/jobs/run")
+    sign_in(page, tokens["ann"].secret_id)
+    editor.fill(SECRET)
+
+    if end == "deletion":
+        root.acl.delete_token(tokens["ann"].accessor_id)
+        expect_refusal(page, tokens["ann"])
+        sign_in(page, tokens["eve"].secret_id)
+    else:  # as when "Back" brings the page out of the browser's cache
+        store = "(secret) => sessionStorage.setItem('nodestate.token', secret)"
+        page.evaluate(store, tokens["eve"].secret_id)
+        page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+
+    expect(page.locator("header .access")).to_have_text("eve")
+    expect(editor).to_have_value("")
+
+
+def test_a_token_without_an_event_stream_loses_its_screen_within_seconds(
+    url, root, page
+):
+    token = client_tokens(root, vera=READS_VARIABLES)["vera"]
+    root.variables.put("db", {"password": SECRET})
+    page.goto(f"{url}/ui/variables/var/db@default?q=typed")
+    sign_in(page, token.secret_id)
+    click(page, "button", "Show password")
+    page.get_by_role("combobox").fill("typed")
+
+    root.acl.delete_token(token.accessor_id)
+
+    expect_refusal(page, token)
+    expect(page.get_by_role("combobox")).to_have_value("")
+    assert "typed" not in page.url
+
+
+def test_a_link_replaces_a_dead_token_without_a_question(url, root, page):
+    token = client_tokens(root, ann=RUNS_JOBS)["ann"]
+    page.goto(url)
+    sign_in(page, token.secret_id)
+    expect(page.locator("header .access")).to_have_text("ann")
+    page.goto(f"{url}/ui/assets/icon.svg")
+    root.acl.delete_token(token.accessor_id)
+
+    link = root.acl.create_one_time_token().one_time_secret_id
+    page.goto(f"{url}/ui/?ott={link}")
+
+    expect(page.locator("header .access")).to_have_text("Bootstrap Token")
+
+
+def test_a_policy_that_came_into_use_under_its_form_is_not_deleted(url, root, page):
+    root.acl.put_policy("spare", RUNS_JOBS)
+    page.goto(f"{url}/ui/jobs")
+    sign_in(page, root.acl.own_token().secret_id)
+    expect(page.locator("header .access")).to_have_text("Bootstrap Token")
+    visit(page, "/ui/settings/policies/spare")
+    click(page, "button", "Delete…")
+    expect(main(page)).to_contain_text("No token, role or task has it")
+
+    root.acl.create_token(TokenSpec(name="newcomer", type="client", policies=["spare"]))
+    page.get_by_role("button", name="Delete spare").click(force=True)
+
+    expect(main(page)).to_contain_text("in use by 1 token (newcomer)")
+    assert root.acl.policy("spare").rules == RUNS_JOBS
+    page.get_by_label("I agree").check()
+    click(page, "button", "Delete spare")
+    expect(page.get_by_role("status")).to_have_text("spare is deleted.")
+
+
+@pytest.fixture
+def tls_servers(tmp_path):
+    """Three servers with HTTPS and ACLs, and the TLS context that trusts them."""
+    authority = make_authority()
+    cert, key = write_pair(tmp_path, "server", server_pair(authority))
+    settings = {"acl_enabled": True, "http_tls_cert": cert, "http_tls_key": key}
+    servers = [ServerProcess(one) for one in lay_out(tmp_path, settings=settings)]
+    try:
+        for server in servers:
+            server.start()
+        yield servers, client_context(ca_cert=write_authority(tmp_path, authority))
+    finally:
+        stop_all(servers)
+
+
+def test_a_session_follows_a_failover_over_tls(browser, tls_servers):
+    (first, *others), tls = tls_servers
+    urls = [one.files.url for one in others]
+    with SyncClient(urls, tls=tls) as client:
+        until(client.status.leader)
+        secret = client.acl.bootstrap().secret_id
+    with (
+        SyncClient(urls, tls=tls, token=secret) as client,
+        browser.new_context(ignore_https_errors=True) as context,
+    ):
+        client.agents.register_batch(make_fleet([0]))
+        page = context.new_page()
+        page.goto(f"{first.files.url}/ui/clients/{node_id(0)}")
+        sign_in(page, secret)
+        expect(headline(page)).to_have_text("The one node is ready")
+        page.evaluate("async () => (await import('/ui/assets/lazy.js')).loadViews()")
+
+        first.kill()
+
+        click(page, "button", "Close to new work…")
+        enter(page, "after the failover")
+        expect(headline(page)).to_contain_text("1 ineligible")
+        assert client.nodes.read(node_id(0)).scheduling_eligibility == "ineligible"
+        visit(page, "/ui/clients?as=holds")
+        expect(main(page)).to_contain_text("after the failover")
+        visit(page, "/ui/settings/all-tokens")
+        expect(headline(page)).to_have_text("1 token")
