@@ -84,16 +84,32 @@ async def test_a_purge_asks_first_with_the_nodes_status_and_work(
     assert served.bodies(PURGE) == []
 
 
-async def test_a_confirmed_purge_is_only_for_the_node_as_it_was_shown(served, run):
-    served.add_nodes(node() | {"ModifyIndex": 7})
+@pytest.mark.parametrize(
+    ("status", "flags", "cas"),
+    [("ready", "", "7"), ("down", "", "8"), ("down", "-cas 5", "5")],
+)
+async def test_a_confirmed_purge_is_only_for_the_status_that_was_shown(
+    served, run, status, flags, cas
+):
+    shown = node(Status="down", ModifyIndex=7)
+    now = node(Status=status, ModifyIndex=8)
+    served.on(f"/v1/node/{NODE_ID}", Answer(shown), Answer(now))
     served.on(f"/v1/node/{NODE_ID}/drain", Answer({"Groups": []}))
-    served.on(PURGE, Answer(node() | {"ModifyIndex": 8}, status=409))
 
-    ran = await run("node purge f7476465", typed="y\n")
+    await run(f"node purge {flags} f7476465", typed="y\n")
 
-    assert [query["cas"] for query in served.queries(PURGE)] == ["7"]
-    assert ran.code == 1
-    assert "cas conflict" in ran.err
+    assert [query["cas"] for query in served.queries(PURGE)] == [cas]
+
+
+async def test_a_purge_of_several_nodes_counts_all_the_work_of_each(served, run):
+    group = {"Moving": ["a"], "Next": ["b"], "Waiting": ["c"]}
+    served.on(f"/v1/node/{NODE_ID}/drain", Answer({"Groups": [group, group]}))
+
+    ran = await run("node purge -filter", "Name != x", typed="n\n")
+
+    heading, row = ran.out.splitlines()[:2]
+    assert heading.endswith("Allocs To Lose")
+    assert row.split()[-2:] == ["ready", "6"]
 
 
 @pytest.mark.parametrize("words", [["-yes", "f7476465"], [NODE_ID]])

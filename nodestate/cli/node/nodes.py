@@ -50,7 +50,7 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.text import format_duration
-from nodestate.wire.nodes import DrainSpec, NodeStub
+from nodestate.wire.nodes import DrainSpec, NodeStub, NodeWritten
 from nodestate.wire.work import Allocation
 
 # `node status`: all nodes as a table, or one node in full.
@@ -551,21 +551,21 @@ async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
         prefers_living=False,
         may_guess=not session.args.yes,
     )
-    cas_by_id: dict[str, int] = {}
     if choice.needs_confirmation:
         with error_prefix(doing):
             counts = {one.id: await _work_count(client, one) for one in choice.nodes}
         choice.confirm("purge", "Canceling purge", counts)
-        # The answer is about the nodes as they were shown: one may have come back since.
-        cas_by_id = {one.id: one.modify_index for one in choice.nodes}
-    cas = session.args.cas
-    await choice.write(
-        doing,
-        lambda node: client.nodes.purge(
-            node.id, reason=reason, cas=cas_by_id.get(node.id) if cas is None else cas
-        ),
-        "purged",
-    )
+
+    async def purge(shown: Node) -> NodeWritten:
+        cas = session.args.cas
+        if cas is None and choice.needs_confirmation:
+            # A node that has come back since the question must stay, so it gets the old index.
+            # That index will not do for all: each renewal of a condition moves it.
+            now = await client.nodes.read(shown.id)
+            cas = now.modify_index if now.status == shown.status else shown.modify_index
+        return await client.nodes.purge(shown.id, reason=reason, cas=cas)
+
+    await choice.write(doing, purge, "purged")
 
 
 async def _work_count(client: Client, node: Node) -> int:
