@@ -188,3 +188,75 @@ def test_a_down_node_is_closed_unless_somebody_has_just_closed_it(server, page):
     expect(details(page)).to_contain_text("until somebody opens it: mine")
     click(page, "button", "Undo")
     until(lambda: nodes.read(node.id).scheduling_eligibility == "eligible")
+
+
+def test_nodes_are_drained_although_their_agents_keep_reporting(server, page):
+    nodes = server.client.nodes
+    server.client.agents.register_batch(make_fleet([0]))
+    page.goto(f"{server.url}/ui/clients?as=list")
+    click(page, "checkbox", "Select all 1")
+    click(page, "button", "Drain 1…")
+
+    def report_first(route):
+        nodes.set_condition(
+            node_id(0), "disk", healthy=False, message=route.request.url
+        )
+        route.continue_()
+
+    page.route("**/eligibility?cas=*", report_first, times=2)
+    page.route("**/drain?cas=*", report_first, times=1)
+    click(page, "button", "Drain 1 node")
+
+    expect(page.get_by_role("status")).to_have_text("1 node is draining.")
+    assert nodes.read(node_id(0)).last_drain
+
+
+def test_a_node_that_a_drain_of_several_has_closed_opens_when_the_drain_is_stopped(
+    server, page
+):
+    add_work_that_never_leaves(server, 0)
+    page.goto(f"{server.url}/ui/clients?as=list")
+    click(page, "checkbox", "Select all 1")
+    click(page, "button", "Drain 1…")
+    page.get_by_label("Reason").fill("x" * 512)
+    click(page, "button", "Drain 1 node")
+    expect(page.get_by_role("status")).to_have_text("1 node is draining.")
+
+    page.goto(f"{server.url}/ui/clients/{node_id(0)}")
+    click(page, "button", "Stop the drain…")
+    expect(form(page)).to_contain_text("It was open before the drain.")
+    click(page, "button", "Stop draining")
+
+    expect(condition(page)).to_contain_text("Ready")
+
+
+def test_a_purge_says_that_a_hold_prevents_it(server, page):
+    nodes, node = server.client.nodes, server.add_node(Name="web1")
+    server.set_status(node.id, "down")
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+    click(page, "button", "Purge…")
+    expect(submit_button(page)).to_be_enabled()
+
+    nodes.hold(node.id, "oncall")
+    expect(form(page)).to_contain_text("cannot be purged while it is held by oncall")
+    expect(submit_button(page)).to_be_disabled()
+
+    nodes.release_hold(node.id, "oncall")
+    click(page, "checkbox", "I agree")
+    click(page, "button", "Purge web1")
+    expect(page.get_by_role("status")).to_have_text("web1 is purged.")
+
+
+def test_more_batch_work_without_room_needs_no_new_consent_to_a_drain(server, page):
+    jobs = server.client.jobs
+    server.client.agents.register_batch(make_fleet([0]))
+    jobs.register(job("first") | {"Type": "batch"})
+    until(lambda: server.client.nodes.allocations(node_id(0)))
+    page.goto(f"{server.url}/ui/clients/{node_id(0)}")
+    click(page, "button", "Drain…")
+    expect(form(page)).to_contain_text("1 allocation would find no")
+
+    jobs.register(job("second") | {"Type": "batch"})
+
+    expect(form(page)).to_contain_text("2 allocations would find no")
+    assert submit_button(page).is_enabled()

@@ -5,7 +5,8 @@ import { write } from "../live/api.js";
 import { redraw } from "../live/redraw.js";
 import { Checkbox } from "./parts.js";
 
-const REASON_CHARACTERS_MAX = 512;
+export const REASON_CHARACTERS_MAX = 512;
+const WRITE_TRIES_MAX = 5;
 const TOAST_MS = 6000;
 const CHANGED_MEANWHILE = "The node had just changed, so nothing was done to it.";
 
@@ -41,23 +42,43 @@ export function Toast() {
   `;
 }
 
+/** Whether the node's `record` differs from that at index `cas` only by reported conditions. */
+function hasOnlyReported(record, cas, status) {
+  const events = record.Events ?? [];
+  const later = events.filter((one) => one.CreateIndex > cas);
+  // A node keeps only ten events: if all are later, others may be missing.
+  const areAllKnown = later.length < events.length;
+  const areConditions = later.every((one) => one.Subsystem === "Condition");
+  return record.Status === status && areAllKnown && areConditions;
+}
+
 /**
  * Returns `change(node, action, body, options)`, which writes only if the node is as it was
  * when the form was last drawn, or as the form itself has left it. So a change either has
- * reached the form's `consent`, or makes the servers refuse the write.
+ * reached the form's `consent`, or makes the servers refuse the write. Conditions do not count:
+ * each renewal of one moves the node's index.
  */
 export function useNodeChange(nodes) {
-  const drawn = new Map(nodes.map(({ id, index }) => [id, index]));
+  const drawn = new Map(nodes.map(({ id, index, status }) => [id, { index, status }]));
   const written = useRef(new Map()).current;
   return async function change({ id }, action, body, options) {
-    try {
-      const query = { cas: Math.max(drawn.get(id), written.get(id) ?? 0) };
-      const answer = await write(`/v1/node/${id}/${action}`, body, { query, ...options });
-      if (answer?.NodeModifyIndex) written.set(id, answer.NodeModifyIndex);
-    } catch (error) {
-      const isChanged = error.status === 409 && error.message.startsWith("{");
-      throw isChanged ? new Error(CHANGED_MEANWHILE) : error;
+    const { index, status } = drawn.get(id);
+    const path = `/v1/node/${id}/${action}`;
+    let cas = Math.max(index, written.get(id) ?? 0);
+    for (let tries = 0; tries < WRITE_TRIES_MAX; tries++) {
+      try {
+        const answer = await write(path, body, { query: { cas }, ...options });
+        if (answer?.NodeModifyIndex) written.set(id, answer.NodeModifyIndex);
+        return;
+      } catch (error) {
+        const isChanged = error.status === 409 && error.message.startsWith("{");
+        if (!isChanged) throw error;
+        const record = JSON.parse(error.message);
+        if (!hasOnlyReported(record, cas, status)) break;
+        cas = record.ModifyIndex;
+      }
     }
+    throw new Error(CHANGED_MEANWHILE);
   };
 }
 

@@ -5,7 +5,7 @@ import { html, useState } from "../html.js";
 import { CURRENT } from "../live/api.js";
 import { fleet, liveCountOn } from "../live/fleet.js";
 import { timeParameter } from "../live/past.js";
-import { ActionForm, useNodeChange } from "./actions.js";
+import { ActionForm, REASON_CHARACTERS_MAX, useNodeChange } from "./actions.js";
 import { Checkbox, Choice, Paged, Squares, useRecord, useTicks } from "./parts.js";
 
 const DEADLINES_NS = {
@@ -53,6 +53,7 @@ const PREVIEW_REREAD_MS = 15_000;
 const PROGRESS_REREAD_MS = 3000;
 const REASONS_MAX = 3;
 const GAPS_AT_FIRST = 5;
+const BEFORE_DRAIN = "(for a drain)";
 const FLAG = / \(-[a-z-]+\)/;
 
 export function DrainProgress({ node }) {
@@ -130,7 +131,9 @@ export function drainConsent(answer, preview) {
   if (answer.isOutdated || !(answer.record || answer.error)) return null;
   const lasting = preview?.Allocations.filter((one) => one.JobType !== "batch");
   const gaps = new Set(preview?.Groups?.map((one) => one.Gap));
-  return JSON.stringify([lasting?.length, preview?.NoRoom, [...gaps].sort()]);
+  const withoutRoom = lasting?.filter((one) => one.Fate === "no_room");
+  const counts = [lasting?.length, withoutRoom?.length];
+  return JSON.stringify([counts, preview?.NoRoom > 0, [...gaps].sort()]);
 }
 
 /** Returns how many allocations a drain would leave waiting, its preview, and its `consent`. */
@@ -166,13 +169,27 @@ export function DrainForm({ node, onClose }) {
   `;
 }
 
-/** What the node was before its drain, in words; `before` is its record of then. */
+/** The reason of the closing with which a drain of several nodes begins. */
+export function reasonBeforeDrain(reason) {
+  const kept = reason.slice(0, REASON_CHARACTERS_MAX - BEFORE_DRAIN.length - 1);
+  return join([kept.toWellFormed(), BEFORE_DRAIN], " ");
+}
+
+const closingReason = (record) =>
+  record.Events?.findLast((one) => /ineligible|strategy set/.test(one.Message))?.Details?.reason;
+
+/** Whether the node was open, or closed only for its drain; `before` is its record of then. */
+function wasOpen(before) {
+  if (!before || before.Holds?.length) return false;
+  const isClosedForDrain = Boolean(closingReason(before)?.endsWith(BEFORE_DRAIN));
+  return before.SchedulingEligibility === "eligible" || isClosedForDrain;
+}
+
 function pastWords(before, error) {
   if (error) return "The history does not say whether it was open before the drain.";
   if (!before) return "Asking whether it was open before the drain…";
-  if (before.SchedulingEligibility === "eligible") return "It was open before the drain.";
-  const closing = before.Events?.findLast((one) => /ineligible|strategy set/.test(one.Message));
-  return `${join(["It was closed before the drain", closing?.Details?.reason], ": ")}.`;
+  if (wasOpen(before)) return "It was open before the drain.";
+  return `${join(["It was closed before the drain", closingReason(before)], ": ")}.`;
 }
 
 /** The node opens by default only if it is known to have been open before the drain. */
@@ -183,7 +200,7 @@ export function StopDrainForm({ node, record, onClose }) {
   const { record: before, error } = useRecord(path, {}, 0);
   const [choice, setChoice] = useState(null);
   const isHeld = node.holds.length > 0;
-  const opens = !isHeld && (choice ?? before?.SchedulingEligibility === "eligible");
+  const opens = !isHeld && (choice ?? wasOpen(before));
   let effect = opens ? "is eligible again" : "stays ineligible";
   if (isHeld) effect += " because of its holds";
   const opening = html`

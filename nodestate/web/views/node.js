@@ -360,6 +360,15 @@ function useLostWork(node) {
   return [words, String(count)];
 }
 
+/** The holds for which the servers refuse a purge, as in `fsm/purges.py`. */
+function whyNotPurged({ holds, status }) {
+  const isExcused = ({ Owner }) =>
+    ["agent", "agent:shutdown", "eligibility"].includes(Owner) ||
+    (status === "down" && Owner.startsWith("rule:"));
+  const pinning = holds.filter((one) => !isExcused(one));
+  return pinning.length > 0 && `It cannot be purged while it is held ${heldBy(pinning)}.`;
+}
+
 function PurgeForm({ node, onClose }) {
   const change = useNodeChange([node]);
   const [work, consent] = useLostWork(node);
@@ -370,6 +379,7 @@ function PurgeForm({ node, onClose }) {
     <${ActionForm}
       submit="Purge ${node.name}"
       consent=${consent === null ? null : `${node.status} ${consent}`}
+      obstacle=${whyNotPurged(node)}
       reasonHint="decommissioned"
       run=${(reason) => change(node, "purge", { Reason: reason })}
       done="${node.name} is purged."

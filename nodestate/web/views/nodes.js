@@ -17,6 +17,7 @@ import {
   drainConsent,
   Gaps,
   previewWords,
+  reasonBeforeDrain,
   Room,
   useDrainSpec,
   usePreviewVersion,
@@ -314,12 +315,12 @@ function DrainForm(props) {
   );
   const { record: preview, error } = answer;
   const leaving = preview?.Allocations.filter((one) => one.Fate !== "stays").length;
-  const seen = may.doAnything() ? "" : " that your token may read";
-  const text = preview ? `${plural(leaving, "allocation")}${seen} must leave.` : previewWords(error);
+  const text = preview ? `${plural(leaving, "allocation")} must leave.` : previewWords(error);
   const drain = (change, node, reason) =>
     change(node, "drain", { DrainSpec: spec, Reason: reason });
   // All are closed first: else work would move to a node that is drained a moment later.
-  const steps = [close, drain];
+  const closeFirst = (change, node, reason) => close(change, node, reasonBeforeDrain(reason));
+  const steps = [closeFirst, drain];
   // Before a second try, the preview changes because of the first one.
   const consent = progress.stepsDone.size ? "" : drainConsent(answer, preview);
   return html`
