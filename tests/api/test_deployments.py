@@ -6,6 +6,8 @@ import json
 import pytest
 
 from nodestate.api.endpoints.deployments import _WAITS
+from nodestate.api.endpoints.jobs.writes import JOB_AND_VERSION
+from nodestate.model.command import DeregisterJob
 from nodestate.planning.deployments import DeploymentWaits
 from tests.api.conftest import UNKNOWN_ID
 from tests.api.guarding import KINDS
@@ -325,7 +327,48 @@ async def test_a_revert_keeps_counts_but_sets_others_only_with_the_right_to_scal
     assert await revert(KINDS["write"], grp=-1) == (400, 6)
     assert await revert(KINDS["write"], other=1) == (400, 6)
     assert await revert(reverter, grp=6) == (200, 6)
-    assert await revert(KINDS["write"], grp=7) == (200, 7)
+    for count, right in (7, "scale-job"), (8, "submit-job"):
+        rules = f'namespace "team" {{ capabilities = ["revert-job", "{right}"] }}'
+        assert await revert(guarded.may(jobs=rules), grp=count) == (200, count)
+
+
+async def test_a_revert_of_an_unknown_job_with_counts_is_not_found(guarded):
+    body = {"JobID": "web", "JobVersion": 0, "Counts": {"grp": 1}}
+
+    answer = await guarded.put(f"/v1/job/web/revert{IN_TEAM}", KINDS["write"], body)
+
+    assert answer.status == 404
+
+
+@pytest.mark.parametrize("counts", [{}, {"grp": 2}])
+async def test_only_a_revert_with_counts_needs_state_version_13(api, counts):
+    for release in "12":
+        await api.put("/v1/jobs", {"Job": service(release)})
+
+    await api.put(
+        "/v1/job/web/revert", {"JobID": "web", "JobVersion": 0, "Counts": counts}
+    )
+
+    assert (api.proposer.commands[-1].version_needed == 13) is bool(counts)
+
+
+async def test_a_kept_version_is_planned_as_started_and_within_its_limits(guarded):
+    job = service(count=2, scaling={"Min": 1, "Max": 5})
+    await register(guarded, job)
+    guarded.api.replica.apply(DeregisterJob(key=("team", "web"), at_ns=1, seed=b"1"))
+    schedule(guarded.api)
+
+    async def plan(**body):
+        return await guarded.put(f"/v1/job/web/plan{IN_TEAM}", KINDS["write"], body)
+
+    started = await plan(JobVersion=1, Counts={"grp": 5})
+    assert started.json["Annotations"]["DesiredTGUpdates"]["grp"]["Place"] == 5
+    assert (await plan(JobVersion=2)).status == 404
+    assert "minimum: 0 < 1" in (await plan(JobVersion=1, Counts={"grp": 0})).text
+    assert "maximum: 6 > 5" in (await plan(JobVersion=1, Counts={"grp": 6})).text
+    for extra in {"JobVersion": 0}, {"Counts": {"grp": 1}}:
+        assert (await plan(Job=job, **extra)).text == JOB_AND_VERSION
+    assert (await plan()).status == 400
 
 
 async def test_the_plan_of_a_kept_version_needs_the_rights_to_plan_and_to_read(guarded):

@@ -67,6 +67,15 @@ async def test_a_variable_flag_is_parsed_by_its_variables_type_and_overrides_the
     assert (answer.json["Name"], answer.json["Datacenters"]) == ('["b"]', ["b"])
 
 
+async def test_an_undeclared_variable_is_refused_only_with_strict_variables(api):
+    body = {"JobHCL": LEAST, "Variables": "n = 1"}
+
+    strict = await api.put(PATH, body | {"StrictVariables": True})
+
+    assert (strict.status, (await api.put(PATH, body)).status) == (400, 200)
+    assert "Undefined variable" in strict.text
+
+
 @pytest.mark.slow
 async def test_a_server_reads_no_file_and_no_environment(api, tmp_path, monkeypatch):
     (tmp_path / "secret").write_text("s3cr3t")
