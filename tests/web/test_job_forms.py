@@ -4,6 +4,7 @@ import pytest
 from playwright.sync_api import expect
 
 from nodestate.client import SyncClient
+from nodestate.model.outcome import NOT_YET
 from nodestate.testing import running_cluster
 from nodestate.wire.work import SubmissionSent
 from tests.waiting import until
@@ -23,7 +24,7 @@ AGREE = "I agree to what it says now"
 
 
 def form(page):
-    return main(page).locator("form")
+    return main(page).locator(".actions form")
 
 
 def submit(page, name):
@@ -36,14 +37,23 @@ def command_and_count(client):
     return group.tasks[0].config["command"], group.count
 
 
-def run_and_fail_a_canary(client):
-    """Leave version 0 stable and running, and version 1 failed."""
-    update = {"Canary": 1, "MinHealthyTime": 1}
+def run_a_canary(client, **update):
+    """Leave version 0 stable and running; return the id of version 1's deployment."""
+    update |= {"Canary": 1, "MinHealthyTime": 1}
     client.jobs.register(job(count=2, Update=update))
     until(lambda: client.jobs.read("web").stable)
     client.jobs.register(job(count=2, command="bad", Update=update))
     until(lambda: client.jobs.deployment("web").job_version == 1)
-    client.deployments.fail(client.jobs.deployment("web").id)
+    return client.jobs.deployment("web").id
+
+
+def run_and_fail_a_canary(client):
+    client.deployments.fail(run_a_canary(client))
+
+
+def assert_blocked(page, obstacle):
+    expect(form(page)).to_contain_text(obstacle)
+    expect(form(page).locator("button.main")).to_be_disabled()
 
 
 def test_start_after_a_failed_deployment_preselects_the_stable_version(server, page):
@@ -95,6 +105,136 @@ def test_scale_keeps_the_stable_version_and_revert_keeps_the_count(server, page)
     assert command_and_count(client) == ("bad", 4)
 
 
+def test_start_preselects_the_stable_version_after_the_deployments_are_collected(
+    server, page
+):
+    server.run_agents(1, speed=100)
+    run_and_fail_a_canary(server.client)
+    server.client.jobs.stop("web")
+    page.route("**/v1/deployments?*", lambda route: route.fulfill(json=[]))
+    page.goto(f"{server.url}/ui/jobs/web")
+
+    click(page, "button", "Start…")
+    expect(form(page)).to_contain_text(
+        "The change after version 0 never became stable."
+    )
+    submit(page, "Start web")
+
+    assert command_and_count(server.client) == ("serve", 2)
+
+
+def test_a_plan_whose_numbers_alone_change_needs_no_new_consent(server, own_page):
+    """Otherwise a rollout that is under way could not be reverted."""
+    client, page = server.client, own_page
+    server.run_agents(1, speed=100)
+    run_and_fail_a_canary(client)
+    updates = {"DestructiveUpdate": 1}
+
+    def plan(route):
+        answer = route.fetch().json()
+        answer["Annotations"]["DesiredTGUpdates"]["main"] = updates
+        route.fulfill(json=answer | {"Rollout": None})
+
+    page.route("**/plan?*", plan)
+    page.clock.install()
+    page.goto(f"{server.url}/ui/jobs/web/versions")
+    click(page, "button", "Revert…")
+    expect(form(page).locator("dd")).to_contain_text("1")
+
+    updates["DestructiveUpdate"] = 2
+    page.clock.fast_forward(5000)
+    expect(form(page).locator("dd")).to_contain_text("2")
+    expect(page.get_by_label(AGREE)).to_have_count(0)
+
+    updates["Stop"] = 1
+    page.clock.fast_forward(5000)
+    expect(page.get_by_label(AGREE)).to_be_visible()
+
+
+def test_scale_names_another_way_while_the_servers_cannot_revert_with_counts(
+    server, page
+):
+    server.run_agents(1, speed=100)
+    run_and_fail_a_canary(server.client)
+    page.route("**/revert?*", lambda route: route.fulfill(status=409, body=NOT_YET))
+    page.goto(f"{server.url}/ui/jobs/web")
+
+    click(page, "button", "Scale…")
+    page.get_by_label("Count").fill("3")
+    click(page, "button", "Scale main from 2 to 3")
+
+    expect(form(page)).to_contain_text("Under Versions, edit version 0")
+
+
+@pytest.mark.parametrize("action", ["Promote…", "Pause…", "Fail…"])
+def test_the_form_of_a_deployment_that_ends_is_blocked(server, page, action):
+    server.run_agents(1, speed=100)
+    id_ = run_a_canary(server.client)
+    page.goto(f"{server.url}/ui/jobs/web")
+    click(page, "button", action)
+
+    server.client.deployments.fail(id_)
+
+    assert_blocked(page, "The deployment has ended meanwhile.")
+
+
+def test_fail_names_the_version_that_the_job_goes_back_to(server, page):
+    server.run_agents(1, speed=100)
+    run_a_canary(server.client, AutoRevert=True)
+    page.goto(f"{server.url}/ui/jobs/web")
+
+    click(page, "button", "Fail…")
+    expect(form(page)).to_contain_text("back to version 0, which is stable: 2 of main")
+    submit(page, "Fail version 1")
+
+    assert command_and_count(server.client) == ("serve", 2)
+
+
+def test_replace_names_the_failed_version_that_takes_the_place(server, page):
+    client = server.client
+    server.run_agents(1, speed=100)
+    client.jobs.register(job(count=2, Update={"MinHealthyTime": 1}))
+    until(lambda: client.jobs.read("web").stable)
+    slow = {"HealthCheck": "manual"}
+    client.jobs.register(job(count=2, command="bad", Update=slow))
+
+    def wanted():
+        allocations = client.jobs.allocations("web")
+        return {one.id: one for one in allocations if one.desired_status == "run"}
+
+    def versions():
+        return sorted(one.job_version for one in wanted().values())
+
+    until(lambda: versions() == [0, 1])
+    client.deployments.fail(client.jobs.deployment("web").id)
+    (old,) = (one for one in wanted().values() if one.job_version == 0)
+    page.goto(f"{server.url}/ui/allocations/{old.id}")
+
+    click(page, "button", "Stop and replace…")
+    expect(form(page)).to_contain_text("runs version 1, whose deployment has failed")
+    submit(page, f"Stop {old.name}")
+
+    until(lambda: versions() == [1, 1])
+
+
+def test_dispatch_follows_a_job_that_changes_and_stops(server, page):
+    client = server.client
+    parent = job() | {"Type": "batch"}
+    client.jobs.register(parent | {"ParameterizedJob": {"MetaRequired": ["day"]}})
+    page.goto(f"{server.url}/ui/jobs/web")
+    click(page, "button", "Dispatch…")
+    form(page).get_by_label("day").fill("Monday")
+    form(page).locator("textarea").fill("a payload")
+
+    client.jobs.register(parent | {"ParameterizedJob": {"Payload": "forbidden"}})
+    page.get_by_label(AGREE).check()
+    submit(page, "Dispatch web")
+
+    click(page, "button", "Dispatch…")
+    client.jobs.stop("web")
+    assert_blocked(page, "web was stopped meanwhile.")
+
+
 def test_a_token_that_may_only_scale_does_so_without_a_plan(page):
     rules = (
         'namespace "default" { capabilities = ["list-jobs", "read-job", "scale-job"] }'
@@ -112,6 +252,16 @@ def test_a_token_that_may_only_scale_does_so_without_a_plan(page):
             submit(page, "Scale main from 1 to 2")
 
             assert command_and_count(client) == ("serve", 2)
+
+            client.jobs.set_stable("web", 1, stable=True)
+            client.jobs.register(job(count=2, command="bad"))
+            until(
+                lambda: (one := client.jobs.deployment("web")) and one.job_version == 2
+            )
+            client.deployments.fail(client.jobs.deployment("web").id)
+            click(page, "button", "Scale…")
+            expect(form(page)).to_contain_text("may not go back to version 1")
+            expect(form(page).locator("input:invalid")).to_have_count(1)
 
 
 def test_stop_says_that_work_on_a_disconnected_node_may_run_on(server, page):

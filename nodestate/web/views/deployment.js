@@ -105,6 +105,9 @@ const change = ({ ID: id, Namespace: namespace }, verb, reason, body) =>
     reason,
   });
 
+const endedText = (deployment) =>
+  !isActive(deployment) && "The deployment has ended meanwhile.";
+
 function PromoteForm({ deployment, onClose }) {
   const effect =
     deployment.Status === "paused"
@@ -114,6 +117,7 @@ function PromoteForm({ deployment, onClose }) {
     <${ActionForm}
       submit="Promote version ${deployment.JobVersion}"
       consent=${effect}
+      obstacle=${endedText(deployment)}
       reasonHint="the canary looks fine"
       run=${(reason) => change(deployment, "promote", reason, { All: true })}
       done="The canaries are promoted."
@@ -130,6 +134,7 @@ function PauseForm({ deployment, onClose }) {
   return html`
     <${ActionForm}
       submit="${pauses ? "Pause" : "Resume"} the deployment"
+      obstacle=${endedText(deployment)}
       reasonHint="waiting for the database"
       run=${(reason) => change(deployment, "pause", reason, { Pause: pauses })}
       done="The deployment ${pauses ? "is paused" : "goes on"}."
@@ -167,6 +172,7 @@ function FailForm({ deployment, onClose }) {
     <${ActionForm}
       submit="Fail version ${deployment.JobVersion}"
       consent=${effect}
+      obstacle=${endedText(deployment)}
       reasonHint="errors in the canary"
       run=${(reason) => change(deployment, "fail", reason)}
       done="The deployment has failed."

@@ -19,6 +19,8 @@ import { Effects } from "./plan.js";
 const TYPING_MS = 150;
 /** Whether the work fits also depends on other jobs, and on the nodes. */
 const REPLAN_MS = 5000;
+/** How the servers refuse what the cluster's state version does not have. */
+const NOT_YET = "not until every server of the cluster runs a release";
 
 export const mayRevert = (job) =>
   may.inNamespace(job.namespace, "submit-job", "revert-job");
@@ -39,14 +41,36 @@ function keptCounts(record, version) {
   );
 }
 
-function revert(job, record, version, counts, reason) {
+async function revert(job, record, version, counts, reason) {
   const body = {
     JobID: job.name,
     JobVersion: version.Version,
     Counts: counts,
     EnforcePriorVersion: record.Version,
   };
-  return writeUnlessChanged(`${job.path}/revert`, body, job.namespace, reason);
+  try {
+    await writeUnlessChanged(`${job.path}/revert`, body, job.namespace, reason);
+  } catch (error) {
+    if (!error.message.includes(NOT_YET)) throw error;
+    throw new Error(
+      "Until all servers are upgraded, a revert cannot set counts, so nothing was done. " +
+        `Under Versions, edit version ${version.Version}, or revert without keeping a count.`,
+    );
+  }
+}
+
+/** Why the current version should not be rolled out in the place of `stable`, if so. */
+function failureText(job, record, stable) {
+  const deployment = fleet.deployments.get(job.key);
+  if (deployment) {
+    const hasFailed =
+      deployment.Status === "failed" && deployment.JobVersion > stable.Version;
+    return hasFailed && `The deployment of version ${deployment.JobVersion} has failed.`;
+  }
+  // Garbage collection removes a stopped job's deployments hours before the job.
+  const isDeployed = record.TaskGroups.some((one) => one.Update?.MaxParallel > 0);
+  const wasCollected = record.Stop && isDeployed;
+  return wasCollected && `The change after version ${stable.Version} never became stable.`;
 }
 
 /**
@@ -67,11 +91,8 @@ function useVersionChoice(job, record) {
   if (record.Stable || !stable || haveSameTasks(stable, current))
     return { version: record };
 
-  const deployment = fleet.deployments.get(job.key);
-  const hasFailed =
-    deployment?.Status === "failed" && deployment.JobVersion > stable.Version;
-  const failure =
-    hasFailed && `The deployment of version ${deployment.JobVersion} has failed.`;
+  const failure = failureText(job, record, stable);
+  const hasFailed = Boolean(failure);
   if (!mayRevert(job)) {
     const field = html`
       <p class="is-down">${failure} Your token may not go back to version ${stable.Version}.</p>
@@ -131,15 +152,20 @@ function usePlan({ job, record, version, counts, choices }) {
   return { ...plan, isCurrent: plan.asked === asked && index === record.JobModifyIndex };
 }
 
-/** What of a plan the user agrees to: not the scores of nodes, which change all the time. */
-const summaryOf = ({ answer }) => [
-  answer?.JobModifyIndex,
-  answer?.Annotations.DesiredTGUpdates,
-  Object.entries(answer?.FailedTGAllocs ?? {}).map(([name, one]) => [
-    name,
-    one.CoalescedFailures,
-  ]),
-];
+/**
+ * What of a plan the user agrees to: the kinds of change in each group, and which groups do not
+ * fit. Not the numbers: during a rollout they change faster than anyone could agree to a revert.
+ */
+function summaryOf({ answer }) {
+  const kindsOf = (updates) =>
+    Object.keys(updates).filter((kind) => updates[kind] && kind !== "Ignore");
+  const groups = Object.entries(answer?.Annotations.DesiredTGUpdates ?? {});
+  return [
+    answer?.JobModifyIndex,
+    groups.map(([name, updates]) => [name, kindsOf(updates)]),
+    Object.keys(answer?.FailedTGAllocs ?? {}),
+  ];
+}
 
 /**
  * An `ActionForm` that shows the plan for `version` with `counts`. `choices` is a text that
