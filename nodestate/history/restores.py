@@ -45,11 +45,18 @@ async def _unshown(
     """Return the restores that the page lacks, and that may have undone what the reader has read."""
     shown = {entry.index for entry in page.entries}
     oldest_index = wanted.after_index or min(shown, default=0)
-    if not oldest_index or (wanted.tables and not _restored_tables(wanted)):
+    if not oldest_index or not _restored_tables(wanted):
         return []
     restores = await timeline.restores(wanted, RESTORES_MAX)
     later = (entry for entry in restores if entry.index > oldest_index)
-    return [entry for entry in later if entry.index not in shown]
+    unshown = [entry for entry in later if entry.index not in shown]
+    if unshown and not shown and wanted.sees is not None:
+        # `after_index` proves no right: a caller without a token can send it too.
+        anything = Wanted(tables=wanted.tables, count=1, sees=wanted.sees)
+        visible, _ = await timeline.page(anything)
+        if not visible.entries:
+            return []
+    return unshown
 
 
 def _restored_tables(wanted: Wanted) -> list[str]:

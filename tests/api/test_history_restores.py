@@ -214,3 +214,16 @@ async def test_restores_do_not_betray_a_record_that_the_token_may_not_read(guard
         ("kind=job&id=team-web&namespace=team", [index]),
     ):
         assert await listed(guarded.api, f"/v1/history?{query}", in_team) == expected
+
+
+async def test_a_token_that_sees_no_entry_learns_of_no_restore(guarded):
+    of_nodes = guarded.may(nodes='node { policy = "read" }')
+    nothing = guarded.may(nothing='node { policy = "deny" }')
+    await guarded.put(f"{NODE_PATH}/eligibility", KINDS["management"], CLOSE)
+    index = await restore_as_manager(guarded)
+    follow = f"/v1/history?after_index={index - 1}"
+
+    assert await listed(guarded.api, follow, of_nodes) == [index]
+    for secret in (nothing, None):
+        assert await listed(guarded.api, follow, secret) == []
+        assert await listed(guarded.api, f"{follow}&kind=node", secret) == []
