@@ -88,6 +88,77 @@ def test_a_token_without_an_event_stream_loses_its_screen_within_seconds(
     assert "typed" not in page.url
 
 
+def test_a_hidden_tab_drops_its_screen_before_it_is_shown_again(url, root, own_page):
+    page, token = own_page, client_tokens(root, ann=RUNS_JOBS)["ann"]
+    page.goto(f"{url}/ui/jobs/run")
+    sign_in(page, token.secret_id)
+    main(page).locator("textarea").first.fill(SECRET)
+    page.evaluate("Object.defineProperty(document, 'hidden', { value: true })")
+    page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+
+    root.acl.delete_token(token.accessor_id)
+
+    expect_refusal(page, token)
+
+
+def test_the_end_of_a_session_asks_no_question(url, root, own_page):
+    page, questions = own_page, []
+    page.on("dialog", lambda one: (questions.append(one.message), one.dismiss()))
+    token = root.acl.create_token(TokenSpec(name="boss", type="management"))
+    root.variables.put("db", {"password": "old"})
+    page.goto(f"{url}/ui/variables/var/db%40default?q=typed")  # the page writes "@"
+    sign_in(page, token.secret_id)
+    click(page, "button", "Edit…")
+    click(page, "button", "Show and change password")
+    page.get_by_placeholder("Value").fill(SECRET)
+
+    root.acl.delete_token(token.accessor_id)
+
+    expect_refusal(page, token)
+    assert questions == []
+    assert "typed" not in page.url
+
+
+@pytest.mark.parametrize("refused", ["acl/permissions", "event/stream"])
+def test_a_follower_that_lags_ends_no_session(url, root, page, refused):
+    def as_without_a_leader(route):
+        is_stale = "stale" in route.request.url
+        route.fulfill(status=403 if is_stale else 503, body="not now")
+
+    token = client_tokens(root, ann=RUNS_JOBS)["ann"]
+    editor = main(page).locator("textarea").first
+    page.goto(f"{url}/ui/jobs/run")
+    sign_in(page, token.secret_id)
+    editor.fill(SECRET)
+
+    page.route(f"**/v1/{refused}?*", as_without_a_leader)
+    page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+
+    expect(page.get_by_role("alert").first).to_contain_text(
+        "Not updated since", timeout=NOTICED_MS_MAX
+    )
+    expect(editor).to_have_value(SECRET)
+
+
+def test_a_write_is_not_retried_with_the_next_persons_token(url, root, own_page):
+    page, tokens = own_page, client_tokens(root, ann=RUNS_JOBS, eve=RUNS_JOBS)
+    page.goto(url)
+    sign_in(page, tokens["ann"].secret_id)
+    page.route("**/v1/var/*", lambda route: route.fulfill(status=503))
+    write_and_switch = """async (secret) => {
+      const { token, write } = await import("/ui/assets/live/api.js");
+      write("/v1/var/db", {}).catch(() => {});
+      token.set(secret);
+    }"""
+    sent = []
+    page.on("request", lambda one: one.method == "PUT" and sent.append(one))
+
+    page.evaluate(write_and_switch, tokens["eve"].secret_id)
+
+    until(lambda: page.title() and len(sent) > 1)
+    assert sent[1].headers["x-nomad-token"] == tokens["ann"].secret_id
+
+
 def test_a_link_replaces_a_dead_token_without_a_question(url, root, page):
     token = client_tokens(root, ann=RUNS_JOBS)["ann"]
     page.goto(url)
@@ -119,6 +190,41 @@ def test_a_policy_that_came_into_use_under_its_form_is_not_deleted(url, root, pa
     page.get_by_label("I agree").check()
     click(page, "button", "Delete spare")
     expect(page.get_by_role("status")).to_have_text("spare is deleted.")
+
+
+def test_a_new_policy_names_a_token_that_came_under_its_form(url, root, page):
+    page.goto(f"{url}/ui/jobs")
+    sign_in(page, root.acl.own_token().secret_id)
+    expect(page.locator("header .access")).to_have_text("Bootstrap Token")
+    visit(page, "/ui/settings/policies")
+    click(page, "button", "New policy…")
+    page.get_by_label("Name", exact=True).fill("fresh")
+    expect(page.get_by_role("button", name="Create the policy")).to_be_enabled()
+
+    root.acl.create_token(TokenSpec(name="heir", type="client", policies=["fresh"]))
+    page.get_by_role("button", name="Create the policy").click(force=True)
+
+    expect(main(page)).to_contain_text(
+        "applies at once to 1 token (heir)", timeout=NOTICED_MS_MAX
+    )
+    page.get_by_label("I agree").check()
+    click(page, "button", "Create the policy")
+    expect(page.get_by_role("status")).to_have_text("fresh is created.")
+
+
+def test_a_variable_that_may_not_be_read_is_not_told_as_deleted(url, root, page):
+    writes = READS_VARIABLES.replace('"read"', '"read", "write"')
+    token = client_tokens(root, wanda=writes)["wanda"]
+    root.variables.put("db", {"password": SECRET})
+    page.goto(f"{url}/ui/variables/var/db@default")
+    sign_in(page, token.secret_id)
+    click(page, "button", "Edit…")
+
+    root.acl.put_policy("wanda", READS_VARIABLES.replace(', "read"', ""))
+
+    form = main(page).locator("form")
+    expect(form).to_contain_text("may no longer read it", timeout=NOTICED_MS_MAX)
+    expect(form).not_to_contain_text("deleted")
 
 
 @pytest.fixture

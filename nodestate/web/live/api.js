@@ -161,6 +161,8 @@ export async function readList(path, query, convert = (raw) => raw) {
 export async function write(path, body, { method = "PUT", query, reason } = {}) {
   const headers = {
     ...JSON_TYPE,
+    // A retry must not use the token of somebody who has signed in meanwhile.
+    "X-Nomad-Token": token.get(),
     "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
     ...(reason && { "X-Nodestate-Reason": encodeURIComponent(reason.toWellFormed()) }),
   };

@@ -140,7 +140,8 @@ async function run(signal) {
       await follow(signal);
     } catch (error) {
       if (signal.aborted) return;
-      if (error.status === 403) return deny();
+      // A live session is ended by `readPermissions` alone, in the next round.
+      if (error.status === 403 && session.phase !== "live") return deny();
       // Of the servers that are tried in turn, one that gives a reason is worth quoting.
       const problem = error.status ? error.message : "";
       if (problem) problemAt = Date.now();
@@ -153,20 +154,38 @@ async function run(signal) {
   }
 }
 
-/** Returns whether they have changed so that all has to be read again. */
-async function readPermissions(signal) {
-  const path = "/v1/acl/permissions";
-  const permissions = await read(path).catch((error) => {
-    if (error.status !== 403 || !token.get()) throw error;
-    // A follower that lags may not know a new token yet.
-    return read(path, CURRENT).catch(() => Promise.reject(error));
+/** Throws a 403 also for a token that may read nothing. */
+async function askPermissions(query) {
+  const permissions = await read("/v1/acl/permissions", query);
+  const readsJobs = Object.values(permissions.Namespaces).some((granted) =>
+    granted.includes("read-job"),
+  );
+  if (permissions.Node || permissions.Variables?.length || readsJobs) return permissions;
+  throw new ApiError(403, "Permission denied");
+}
+
+/**
+ * A follower that lags may not know a new token or its policy yet, so the leader is asked too.
+ * While there is no leader, a live session goes on: an election must not cost a draft.
+ */
+async function confirmRefusal(refusal) {
+  if (refusal.status !== 403) throw refusal;
+  return askPermissions(CURRENT).catch((error) => {
+    throw session.phase === "live" ? error : refusal;
   });
+}
+
+/** Returns whether all has to be read again. A refusal ends the session. */
+async function readPermissions(signal) {
+  const permissions = await askPermissions()
+    .catch(confirmRefusal)
+    .catch((error) => {
+      if (error.status === 403 && !signal.aborted) deny();
+      throw error;
+    });
   signal.throwIfAborted();
   const hasChanged = JSON.stringify(permissions) !== JSON.stringify(session.permissions);
   session.permissions = permissions;
-  if (!topics().length && !may.withVariables("list", "read", "write", "destroy")) {
-    throw new ApiError(403, "Permission denied");
-  }
   const isOutdated = hasChanged && !may.doAnything();
   if (isOutdated) index = null;
   return isOutdated;
@@ -305,15 +324,14 @@ const retryLater = (error) => console.warn("refresh failed, will be retried:", e
 
 async function checkToken() {
   const { signal } = running;
-  if (document.hidden || session.phase !== "live" || session.lostAt) return;
+  // `run` asks while the stream is broken. A hidden tab has no `run`, and must be cleared too.
+  if (session.phase !== "live" || (session.lostAt && !document.hidden)) return;
   try {
     if (await readPermissions(signal)) restart();
   } catch (error) {
     if (signal.aborted) return;
-    if (error.status === 403) deny();
-    // Without a stream, nothing else would notice that the servers are gone.
-    else if (!topics().length) restart();
-    else throw error;
+    if (topics().length) throw error;
+    restart(); // without a stream, nothing else would notice that the servers are gone
   }
 }
 

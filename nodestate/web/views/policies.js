@@ -94,6 +94,9 @@ function useHolders(name, reads) {
   return tokens && allRoles ? holdersOf(name, tokens, allRoles) : null;
 }
 
+const readHolders = async (name) =>
+  holdersOf(name, await readNow("tokens"), await readNow("roles"));
+
 /** The roles that have a policy, and the tokens, also by a role. */
 function holdersOf(name, tokens, allRoles) {
   const roles = allRoles.filter((role) => role.Policies.some((one) => one.Name === name));
@@ -154,7 +157,8 @@ function PolicyForm({ onClose }) {
   const isTyped = Boolean(policy.Description) || policy.Rules !== EXAMPLE;
   const { close, markSaved } = useUnsaved(isTyped, onClose);
   // Tokens keep the name of a policy that was deleted.
-  const holders = useHolders(policy.Name);
+  const [reads, setReads] = useState(0);
+  const holders = useHolders(policy.Name, reads);
   const users = holders && usersOf(policy, holders);
   async function create(reason) {
     // The API has no "create only": a write replaces the policy of that name.
@@ -163,6 +167,10 @@ function PolicyForm({ onClose }) {
     });
     if (isTaken)
       throw new Error(`The name “${policy.Name}” is taken. Nothing was changed.`);
+    if (usersOf(policy, await readHolders(policy.Name)) !== users) {
+      setReads(reads + 1);
+      throw new Error(CHANGED_MEANWHILE);
+    }
     await write(apiPath(policy.Name), policy, { reason }).catch((error) => {
       error.message = error.message.replace(PREAMBLE, "");
       throw error;
@@ -171,7 +179,7 @@ function PolicyForm({ onClose }) {
     go(policyLink(policy.Name));
   }
   return html`
-    <${ActionForm} submit="Create the policy" reasonHint="new team" run=${create} done="${policy.Name} is created." onClose=${close}>
+    <${ActionForm} submit="Create the policy" consent=${users} choices=${policy.Name} reasonHint="new team" run=${create} done="${policy.Name} is created." onClose=${close}>
       <label>
         Name
         <input required pattern="[a-zA-Z0-9\\-]{1,128}" title="At most 128 letters, digits and hyphens" ...${field("Name")} />
@@ -207,12 +215,8 @@ function DeleteForm({ policy, holders, onChange, onClose }) {
   const consent = consentOf(policy, holders);
   async function remove(reason) {
     try {
-      const [now, tokens, roles] = await Promise.all([
-        read(apiPath(name), CURRENT),
-        readNow("tokens"),
-        readNow("roles"),
-      ]);
-      if (consentOf(now, holdersOf(name, tokens, roles)) !== consent) {
+      const now = await read(apiPath(name), CURRENT);
+      if (consentOf(now, await readHolders(name)) !== consent) {
         throw new Error(CHANGED_MEANWHILE);
       }
       await write(apiPath(name), undefined, { method: "DELETE", reason });

@@ -2,6 +2,7 @@
 // never in the address or in storage, and in the document only once they are asked for.
 import { byName, join, plural, when } from "../format.js";
 import { html, useRef, useState } from "../html.js";
+import { asInTextArea, withEdit } from "../line-ends.js";
 import { CURRENT, write } from "../live/api.js";
 import { may, session } from "../live/session.js";
 import { address, go, route, splitKey, variableLink } from "../route.js";
@@ -172,7 +173,7 @@ function Variable({ path, namespace }) {
         <//>
         <${Actions}
           actions=${actions}
-          ...${{ path, namespace, record }}
+          ...${{ path, namespace, record, error }}
           onChange=${() => setReads((count) => count + 1)}
         />
         ${isReadOnly && html`<p class="dim">Your token may not change it.</p>`}
@@ -287,25 +288,6 @@ async function change({ path, namespace }, cas, method, body, reason, onChange) 
   }
 }
 
-const asInTextArea = (value) => value.replace(/\r\n?/g, "\n");
-
-/**
- * Put into `value` what was changed in its text area, which now has `text`. A text area turns
- * every line end into LF, so its text cannot be taken as it is.
- */
-function withEdit(value, text) {
-  const units = value.match(/\r\n|[^]/g) ?? [];
-  const before = asInTextArea(value);
-  const shortest = Math.min(before.length, text.length);
-  let [head, tail] = [0, 0];
-  while (head < shortest && before[head] === text[head]) head++;
-  while (head + tail < shortest && before.at(-1 - tail) === text.at(-1 - tail)) tail++;
-  const start = units.slice(0, head).join("");
-  const end = units.slice(units.length - tail).join("");
-  const lineEnd = /\r\n?|\n/.exec(start + end)?.[0] ?? "\n";
-  return start + text.slice(head, text.length - tail).replaceAll("\n", lineEnd) + end;
-}
-
 /** The rows of the form: the `stored` items, with the user's `edits` laid over them. */
 function itemsOf(stored, edits) {
   const items = new Map([...stored].map(([id, value]) => [id, { id, name: id, value }]));
@@ -328,7 +310,7 @@ function clashOf(opened, stored, items) {
   return `Others have changed ${join(theirs)} since you began. Saving ${outcome}.`;
 }
 
-function VariableForm({ path, namespace, record, onChange, onClose }) {
+function VariableForm({ path, namespace, record, error, onChange, onClose }) {
   const [opened] = useState(record);
   // The items of a variable that is deleted meanwhile stay in the form.
   const latest = useRef();
@@ -348,7 +330,7 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
   const { close, markSaved } = useUnsaved(items.some(isTyped), onClose);
   const cas = record?.ModifyIndex ?? 0;
   const clash =
-    opened && !record
+    error?.status === 404
       ? "Somebody has deleted it since you began. Saving creates it again."
       : clashOf(itemMap(opened), stored, items);
 
@@ -411,6 +393,7 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
       submit="${opened ? "Save" : "Create"} ${place.path}"
       reasonHint="rotated"
       consent=${String(cas)}
+      obstacle=${error?.status === 403 && "Your token may no longer read it."}
       run=${save}
       done="${place.path} is saved."
       onClose=${close}
@@ -426,17 +409,17 @@ function VariableForm({ path, namespace, record, onChange, onClose }) {
   `;
 }
 
-function DeleteForm({ path, namespace, record, onChange, onClose }) {
+function DeleteForm({ path, namespace, record, error, onChange, onClose }) {
   // Without the right to read it, there is no index to go by.
-  const [wasRead] = useState(Boolean(record));
-  const cas = record?.ModifyIndex ?? (wasRead ? 0 : undefined);
+  const cas = record?.ModifyIndex;
+  const obstacle = error?.status === 404 && "Somebody has deleted it already.";
   const keys = Object.keys(record?.Items ?? {});
   async function remove(reason) {
     await change({ path, namespace }, cas, "DELETE", undefined, reason, onChange);
     go(folderLink(path.split("/").slice(0, -1)));
   }
   return html`
-    <${ActionForm} submit="Delete ${path}" consent=${String(cas)} reasonHint="unused" run=${remove} done="${path} is deleted." onClose=${onClose}>
+    <${ActionForm} submit="Delete ${path}" consent=${String(cas)} obstacle=${obstacle} reasonHint="unused" run=${remove} done="${path} is deleted." onClose=${onClose}>
       <p>Its values in the namespace ${namespace} are gone for good${keys.length > 0 && `: ${join(keys)}`}. Templates that read it are affected at once.</p>
     <//>
   `;
