@@ -46,22 +46,22 @@ def make_session(typed="", **environment):
         clock=StoppedClock(),
         ids=CountingIds(),
         command="node status",
-        args=argparse.Namespace(address="", token="", region="", namespace=""),
+        args=argparse.Namespace(address=None, token=None, region=None, namespace=None),
     )
 
 
 @pytest.mark.parametrize(
     ("flag", "environment", "expected"),
     [
-        ("", {}, DEFAULT_ADDRESS),
-        ("", {"NOMAD_ADDR": "http://n:1"}, "http://n:1"),
+        (None, {}, DEFAULT_ADDRESS),
+        (None, {"NOMAD_ADDR": "http://n:1"}, "http://n:1"),
         (
-            "",
+            None,
             {"NOMAD_ADDR": "http://n:1", "NODESTATE_ADDR": "http://o:2"},
             "http://o:2",
         ),
         ("http://f:3", {"NODESTATE_ADDR": "http://o:2"}, "http://f:3"),
-        ("", {"NODESTATE_ADDR": "", "NOMAD_ADDR": "http://n:1"}, "http://n:1"),
+        (None, {"NODESTATE_ADDR": "", "NOMAD_ADDR": "http://n:1"}, "http://n:1"),
     ],
 )
 def test_a_flag_overrides_nodestate_addr_which_overrides_nomad_addr(
