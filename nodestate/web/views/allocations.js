@@ -1,10 +1,10 @@
 // A job's allocations: old, new and canaries told apart, by group and one by one.
 import { join, number, shortId, span } from "../format.js";
 import { html, useMemo } from "../html.js";
+import { isActive } from "../live/deployments.js";
 import { allocationsOf, fleet, hasFailed, isLive, workOf } from "../live/fleet.js";
 import { allocationLink, nodeLink, route, setParams } from "../route.js";
 import { useDetails } from "./asking.js";
-import { isActive } from "./deployment.js";
 import { Bar, Filter, filterText } from "./parts.js";
 import { hasShell, ShellButton } from "./shell-button.js";
 import { nameColumn, Table } from "./table.js";

@@ -1,7 +1,8 @@
 // A job's latest deployment: how far each group is, and promoting, pausing or failing it.
-import { join, number, sum } from "../format.js";
+import { join, number } from "../format.js";
 import { html, useState } from "../html.js";
 import { write } from "../live/api.js";
+import { groupsOf, hasCanaries, isActive } from "../live/deployments.js";
 import { fleet } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { ActionForm, Actions } from "./actions.js";
@@ -11,30 +12,6 @@ const PROMOTE = { label: "Promote", Form: PromoteForm };
 const PAUSE = { label: "Pause", Form: PauseForm };
 const RESUME = { label: "Resume", Form: PauseForm };
 const FAIL = { label: "Fail", Form: FailForm };
-
-const groupsOf = (deployment) => Object.values(deployment.TaskGroups ?? {});
-const hasCanaries = (group) => group.DesiredCanaries > 0 && !group.Promoted;
-
-export const isActive = (deployment) =>
-  Boolean(deployment) && !["successful", "cancelled", "failed"].includes(deployment.Status);
-
-export function awaitsPromotion(deployment) {
-  const groups = groupsOf(deployment).filter(hasCanaries);
-  return (
-    deployment.Status === "running" &&
-    groups.some((group) => !group.AutoPromote) &&
-    groups.every((group) => group.HealthyAllocs >= group.DesiredCanaries)
-  );
-}
-
-/** A few words for the list of jobs; none if there is nothing to watch. */
-export function deploymentNote(deployment) {
-  if (!deployment || ["successful", "cancelled"].includes(deployment.Status)) return "";
-  if (deployment.Status !== "running") return `deployment ${deployment.Status}`;
-  if (awaitsPromotion(deployment)) return "canaries wait to be promoted";
-  const total = (field) => number(sum(groupsOf(deployment), (group) => group[field]));
-  return `deploying, ${total("HealthyAllocs")} of ${total("DesiredTotal")} healthy`;
-}
 
 export function Deployment({ deployment }) {
   const { Status: status } = deployment;

@@ -3,6 +3,7 @@ import { capitalize, join, number, plural, shortId, when } from "../format.js";
 import { html, useMemo } from "../html.js";
 import { lazy } from "../lazy.js";
 import { CURRENT, read, write } from "../live/api.js";
+import { isActive } from "../live/deployments.js";
 import {
   allocationsOf,
   childrenOf,
@@ -24,7 +25,7 @@ import { ActionForm, Actions } from "./actions.js";
 import { Allocations } from "./allocations.js";
 import { JobChecks } from "./checks.js";
 import { Children, DispatchForm, LaunchForm } from "./children.js";
-import { Deployment, isActive } from "./deployment.js";
+import { Deployment } from "./deployment.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
 import { Blank, Facts, Heading, Paged, Sign, Tabs, Unread, useRecord } from "./parts.js";
 import { failingText, useFailingServices } from "./overview.js";

@@ -3,6 +3,7 @@ import { byName, join, number, plural, some } from "../format.js";
 import { html } from "../html.js";
 import { lazy } from "../lazy.js";
 import { currentOrigin } from "../live/api.js";
+import { deploymentNote } from "../live/deployments.js";
 import {
   childrenOf,
   fleet,
@@ -14,7 +15,6 @@ import {
 import { pause } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { editorLink, jobLink, route } from "../route.js";
-import { deploymentNote } from "./deployment.js";
 import { failingText, Overview, useFailingServices } from "./overview.js";
 import { Bar, Blank, Command, Filter, filterText, Paged, Sign } from "./parts.js";
 

@@ -1,6 +1,7 @@
 // What stands beside a view while no record is open: what needs care, and what happens.
 import { byName, join, number, plural, some, when } from "../format.js";
 import { html } from "../html.js";
+import { awaitsPromotion } from "../live/deployments.js";
 import {
   fleet,
   GROUPINGS,
@@ -17,7 +18,6 @@ import { causeOf } from "../live/sentences.js";
 import { alarms } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { address, jobLink, link, nodeLink, route } from "../route.js";
-import { awaitsPromotion } from "./deployment.js";
 import { ruleLink, Rules } from "./health.js";
 import {
   lineLink,

@@ -1,15 +1,14 @@
 // The Servers view: do they agree, and who leads? One lane of time for each server.
 import { join, number, span } from "../format.js";
 import { html } from "../html.js";
-import { lazy } from "../lazy.js";
 import { currentOrigin } from "../live/api.js";
 import { alarms, diagnosis, roleIn, samples } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { link } from "../route.js";
+import { Log } from "./log.js";
 import { Blank, Sign } from "./parts.js";
 import { Table } from "./table.js";
 
-const Log = lazy(() => import("./log.js"), "Log");
 const SPANS_MINUTES = [1, 2, 5];
 /** A sample says nothing about the time before this, when the tab was hidden. */
 const SAMPLE_REACH_MS = 8000;
