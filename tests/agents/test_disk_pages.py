@@ -97,13 +97,13 @@ def test_what_leads_out_of_the_disk_is_left_out_and_counted(old):
 
 
 @pytest.mark.slow
-def test_a_mount_is_left_out(old, mount):  # noqa: F811
+def test_a_mount_is_left_out(old, mount):  # noqa: F811  the fixture
     (old / "web/local/volume").mkdir()
     mount("--bind", old / "web/secrets", old / "web/local/volume")
 
     new, writer = copy(old)
 
-    assert os.listdir(new / "web/local") == ["file"]  # noqa: PTH208
+    assert [one.name for one in (new / "web/local").iterdir()] == ["file"]
     assert writer.first_left_out == "web/local/volume"
 
 
