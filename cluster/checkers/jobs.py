@@ -27,7 +27,12 @@ from cluster.checkers.node_rules import RuleJudge, is_released_by_rules
 from cluster.checkers.raft import Violation
 from cluster.checkers.registry import REGISTRY, mismatches
 from cluster.checkers.replacements import REPLACED, unexplained_gaps
-from cluster.checkers.rollouts import ROLLOUTS, check_entry, unfinished_deployments
+from cluster.checkers.rollouts import (
+    ROLLOUTS,
+    check_entry,
+    is_healthy_now,
+    unfinished_deployments,
+)
 from cluster.checkers.verdicts import (
     NEVER_HEALED,
     RUN_LONGER,
@@ -42,7 +47,7 @@ from nodestate.fsm.availability import is_canary
 from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
-from nodestate.model.allocation import LOST, RUNNING, Allocation
+from nodestate.model.allocation import LOST, RUNNING, Allocation, Standing
 from nodestate.model.command import (
     BeginRestore,
     Command,
@@ -306,7 +311,7 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
                 strategy, at_ns
             ):
                 yield PACING, f"{marked.name} moves before all others"
-        elif marked.deployment_status and marked.deployment_status.healthy is False:
+        elif _is_unhealthy(marked):
             continue  # an unhealthy allocation may move at once: that costs no healthy instance
         elif not (is_forced(strategy, at_ns) or is_canary(marked)):
             paced[marked.job_key, marked.task_group] = None
@@ -317,7 +322,7 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
             yield PACING, f"{key[1]} moves, and nothing says how many at once"
             continue
         stay = sum(
-            one.is_healthy and not (one.is_terminal or one.is_migrating)
+            is_healthy_now(one) and not (one.is_terminal or one.is_migrating)
             for one in replayed.after.allocations_of(key)
             if one.task_group == name
         )
@@ -327,6 +332,16 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
                 f"{key[1]} is left with {stay} of {group.count},"
                 f" {group.migrate.max_parallel} may move",
             )
+
+
+def _is_unhealthy(allocation: Allocation) -> bool:
+    """Say whether an allocation's checks fail or, if none are reported, it was judged unhealthy."""
+    status = allocation.deployment_status
+    if status is None:
+        return False
+    if status.checks:
+        return status.checks == Standing.FAILING
+    return status.healthy is False
 
 
 def _drain_blockers(state: State, key: NodeKey) -> list[Allocation]:

@@ -34,9 +34,8 @@ def check_entry(
     for event in events:
         if isinstance(event, AllocationChanged):
             one = event.allocation
-            was_up = one.id in before.allocations and _is_up(
-                before, before.allocations[one.id]
-            )
+            old = before.allocations.get(one.id)
+            was_up = old is not None and (_is_up(before, old) or _serves(before, old))
             if was_up and (is_drain or one.desired_description == StopReason.UPDATING):
                 reduced[one.job_key, one.task_group].append(one)
         elif isinstance(event, DeploymentPlanned):
@@ -55,7 +54,7 @@ def check_entry(
         # run on.
         up_count = sum(
             one.task_group == name
-            and (_is_up(before, one) or (is_repair and one.job_version < job.version))
+            and (_serves(before, one) or (is_repair and one.job_version < job.version))
             and _stays(after.allocations[one.id])
             for one in before.allocations_of(key)
         )
@@ -95,13 +94,30 @@ def _has_failing_checks(allocation: Allocation) -> bool:
     return status is not None and status.checks == Standing.FAILING
 
 
+def is_healthy_now(allocation: Allocation) -> bool:
+    """Say whether an allocation's checks pass or, if none are reported, it was judged healthy."""
+    status = allocation.deployment_status
+    if status is None:
+        return False
+    return status.checks == Standing.PASSING if status.checks else bool(status.healthy)
+
+
 def _is_up(state: State, allocation: Allocation) -> bool:
-    """Say whether an allocation is running and healthy, and is not an unpromoted canary."""
+    """Say whether an allocation counts for its deployment, which goes by the first verdict."""
+    return allocation.is_healthy and _runs(state, allocation)
+
+
+def _serves(state: State, allocation: Allocation) -> bool:
+    return is_healthy_now(allocation) and _runs(state, allocation)
+
+
+def _runs(state: State, allocation: Allocation) -> bool:
+    """Say whether an allocation runs on a node that answers, and is not an unpromoted canary."""
     node, status = state.node(allocation.node_key), allocation.deployment_status
     return (
         _stays(allocation)
         and allocation.client_status == RUNNING
-        and (status is not None and status.healthy is True and not status.canary)
+        and not (status is not None and status.canary)
         and (node is not None and not node.is_silent)
     )
 
