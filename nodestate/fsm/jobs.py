@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import (
@@ -68,6 +67,7 @@ from nodestate.model.event import (
 from nodestate.model.job import (
     DEFAULT_UPDATE,
     JOB_COUNT_MAX,
+    SERVER_FIELDS,
     Job,
     JobKey,
     JobStatus,
@@ -86,18 +86,6 @@ from nodestate.model.versions import (
 
 _TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"
 _NO_GROUP: Final = 'task group "{}" specified for scaling does not exist in job'
-_SERVER_FIELDS: Final = {
-    "status": JobStatus.PENDING,
-    "status_description": "",
-    "stable": False,
-    "version": 0,
-    "submit_time": 0,
-    "create_index": 0,
-    "modify_index": 0,
-    "job_modify_index": 0,
-    "explicit_update": UNSET,
-}
-"""The job's fields that the servers set, with the values they are reset to for a comparison."""
 
 
 def is_same_spec(one: Job, other: Job) -> bool:
@@ -111,7 +99,7 @@ def is_same_spec(one: Job, other: Job) -> bool:
 
 def _specification(job: Job) -> bytes:
     job = with_explicit_pace(without_policy_ids(job))
-    return MSGPACK.encode(replace(job, **_SERVER_FIELDS))
+    return MSGPACK.encode(replace(job, **SERVER_FIELDS))
 
 
 # Registration

@@ -429,6 +429,20 @@ class JobUi(Record, frozen=True, kw_only=True):
     links: tuple[JobLink, ...] | None = None
 
 
+SERVER_FIELDS: Final = {
+    "status": JobStatus.PENDING,
+    "status_description": "",
+    "stable": False,
+    "version": 0,
+    "submit_time": 0,
+    "create_index": 0,
+    "modify_index": 0,
+    "job_modify_index": 0,
+    "explicit_update": msgspec.UNSET,
+}
+"""The job's fields that the servers set, with the values they are reset to for a comparison."""
+
+
 class Job(Record, frozen=True, kw_only=True):
     """One version of a job.
 

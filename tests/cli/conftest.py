@@ -75,10 +75,18 @@ class CountingIds:
         return 0.0
 
 
+class Keyboard(io.BytesIO):
+    """What a person types at a terminal."""
+
+    def isatty(self):
+        return True
+
+
 def typed_in(text):
     """Return a stream that holds `text`, to be a command's standard input."""
     content = text.encode() if isinstance(text, str) else text
-    return io.TextIOWrapper(io.BytesIO(content), encoding="utf-8")
+    source = content if isinstance(content, Keyboard) else io.BytesIO(content)
+    return io.TextIOWrapper(source, encoding="utf-8")
 
 
 def run_command(

@@ -9,10 +9,12 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
+from msgspec.structs import replace
+
 from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.job.failures import TaskFailures
 from nodestate.cli.job.work import MONITOR_FLAGS, follow_evaluations
-from nodestate.cli.lookup import find_by_id, find_job_id
+from nodestate.cli.lookup import confirm, find_by_id, find_job_id
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -21,16 +23,26 @@ from nodestate.cli.session import (
     command,
     error_prefix,
 )
-from nodestate.cli.terminal import bar, columns, pairs, point_in_time, short_id, yes_no
+from nodestate.cli.terminal import (
+    bar,
+    columns,
+    pairs,
+    point_in_time,
+    shell_quoted,
+    short_id,
+    yes_no,
+)
 from nodestate.cli.watching import patiently
 from nodestate.client import Client, Query
 from nodestate.errors import ResponseError
 from nodestate.model.deployment import (
+    DEPLOYMENT_FAILED,
     DEPLOYMENT_RUNNING,
     DEPLOYMENT_SUCCESSFUL,
     ROLLING_BACK,
     Deployment,
 )
+from nodestate.model.job import SERVER_FIELDS, Job
 from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
 from nodestate.wire.work import JobWritten
 
@@ -150,6 +162,38 @@ CHANGE_FLAGS: Final = [
 def check_wait(session: Session) -> None:
     if session.args.wait and (session.args.detach or session.args.json):
         raise session.refuse("-wait cannot be used with -detach or -json")
+
+
+async def confirm_failed_version(session: Session, client: Client, job_id: str) -> None:
+    """Ask a person before a start or a new count rolls out a version whose deployment failed.
+
+    A script is not asked, as with Nomad: a refusal could keep it from adding capacity.
+    """
+    if not session.console.is_interactive:
+        return
+    try:
+        deployment = await client.jobs.deployment(job_id)
+    except ResponseError as error:
+        if error.status == HTTPStatus.FORBIDDEN:
+            return  # a token for scaling need not be allowed to read the job
+        raise
+    if deployment is None or deployment.status != DEPLOYMENT_FAILED:
+        return
+    versions = (await client.jobs.versions(job_id)).versions
+    stable = next((one for one in versions if one.stable and not one.stop), None)
+    if stable is None or _definition(stable) == _definition(versions[0]):
+        return
+    session.console.output(
+        f"The deployment of version {deployment.job_version} has failed. To go back first: "
+        f"nodestate job revert {shell_quoted(job_id)} {stable.version}"
+    )
+    confirm(session, "roll out the failed version", "Nothing was changed")
+
+
+def _definition(job: Job) -> Job:
+    """Return the job without what a stop, a new count or a deployment changes."""
+    groups = (replace(group, count=0, scaling=None) for group in job.task_groups)
+    return replace(job, stop=False, task_groups=tuple(groups), **SERVER_FIELDS)
 
 
 async def follow_change(session: Session, client: Client, written: JobWritten) -> int:

@@ -23,6 +23,7 @@ from nodestate.cli.job.deployments import (
     CHANGE_FLAGS,
     PROMOTION_FLAGS,
     check_wait,
+    confirm_failed_version,
     follow_change,
     progress_of,
     promote,
@@ -964,6 +965,8 @@ async def _scale(
     groups = groups or sorted((await client.jobs.scale_status(job_id)).task_groups)
     if len(groups) != 1:
         raise session.refuse(f"Name one of the groups: {', '.join(groups)}")
+    if count:  # a count of 0 starts nothing
+        await confirm_failed_version(session, client, job_id)
     written = await client.jobs.scale(
         job_id, groups[0], count, message=session.args.message
     )

@@ -5,7 +5,12 @@ from http import HTTPStatus
 import msgspec
 
 from nodestate.cli.job.batch import next_run_text
-from nodestate.cli.job.deployments import CHANGE_FLAGS, check_wait, follow_change
+from nodestate.cli.job.deployments import (
+    CHANGE_FLAGS,
+    check_wait,
+    confirm_failed_version,
+    follow_change,
+)
 from nodestate.cli.lookup import WHOLE_ID_FLAG, find_job_id
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.cli.terminal import shell_quoted
@@ -35,6 +40,8 @@ async def _start(session: Session, client: Client, job: str) -> int:
             f'Job "{job_id}" is not stopped: it is {stopped.status}',
             hint="'nodestate job restart' restarts the tasks that run",
         )
+    if not session.args.yes:
+        await confirm_failed_version(session, client, job_id)
     written = await _register_unstopped(client, found)
     if session.wrote_json(written):
         return EXIT_OK

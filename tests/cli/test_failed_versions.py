@@ -1,0 +1,87 @@
+"""Tests that `job scale` and `job start` ask a person before they roll out a failed version."""
+
+import pytest
+
+from tests.api.leading import running_site, service
+from tests.cli.conftest import Keyboard, run_at
+from tests.fakes import Terminal
+
+pytestmark = pytest.mark.slow
+
+QUESTION = "roll out the failed version?"
+
+
+@pytest.fixture
+async def site():
+    async with running_site() as running:
+        await running.deploy(service("good"))
+        yield running
+
+
+async def fail(site, job):
+    deployment_id = await site.begin(job)
+    answer = await site.api.put(f"/v1/deployment/fail/{deployment_id}", {})
+    assert answer.status == 200, answer.text
+
+
+async def at_terminal(site, line, answer=b"n\n"):
+    typed = Keyboard(answer)
+    return await site.serving(run_at(site.url, line, typed=typed, out=Terminal()))
+
+
+def version(site):
+    return site.api.replica.state().job(("default", "web")).version
+
+
+@pytest.mark.parametrize(("answer", "versions_made"), [(b"n\n", 0), (b"y\n", 1)])
+@pytest.mark.parametrize("line", ["job scale -detach web 4", "job start -detach web"])
+async def test_a_person_decides_whether_the_failed_version_rolls_out(
+    site, line, answer, versions_made
+):
+    await fail(site, service("bad"))
+    if "start" in line:
+        await site.api.ask("DELETE", "/v1/job/web")
+    before = version(site)
+
+    ran = await at_terminal(site, line, answer)
+
+    assert QUESTION in ran.out
+    assert "nodestate job revert 'web' 0" in ran.out
+    assert version(site) - before == versions_made
+
+
+async def test_a_failed_change_of_the_count_alone_is_no_failed_version(site):
+    await fail(site, service("good", count=5))
+
+    ran = await at_terminal(site, "job scale -detach web 4")
+
+    assert (ran.code, QUESTION in ran.out) == (0, False)
+
+
+async def test_a_version_that_was_deployed_is_scaled_without_a_question(site):
+    await site.deploy(service("better"))
+
+    ran = await at_terminal(site, "job scale -detach web 4")
+
+    assert (ran.code, QUESTION in ran.out) == (0, False)
+
+
+@pytest.mark.parametrize(
+    "line", ["job scale -detach web 0", "job start -detach -yes web"]
+)
+async def test_a_count_of_zero_and_yes_ask_nothing(site, line):
+    await fail(site, service("bad"))
+    if "start" in line:
+        await site.api.ask("DELETE", "/v1/job/web")
+
+    ran = await at_terminal(site, line)
+
+    assert (ran.code, QUESTION in ran.out) == (0, False)
+
+
+async def test_a_script_is_not_asked(site):
+    await fail(site, service("bad"))
+
+    ran = await site.serving(run_at(site.url, "job scale -detach web 4"))
+
+    assert (ran.code, version(site)) == (0, 2)
