@@ -260,3 +260,33 @@ def test_more_batch_work_without_room_needs_no_new_consent_to_a_drain(server, pa
 
     expect(form(page)).to_contain_text("2 allocations would find no")
     assert submit_button(page).is_enabled()
+
+
+def test_opening_several_nodes_asks_again_if_one_was_closed_anew(server, page):
+    nodes = server.client.nodes
+    closed = [server.add_node(Name=name, External=True) for name in ("db1", "db2")]
+    for node in closed:
+        nodes.set_eligibility(node.id, "ineligible", reason="rack maintenance")
+    page.goto(f"{server.url}/ui/clients?as=list")
+    click(page, "checkbox", "Select all 2")
+    click(page, "button", "Open 2…")
+
+    nodes.set_eligibility(closed[0].id, "eligible")
+    expect(submit_button(page)).to_have_text("Open 1 node")
+    nodes.set_eligibility(closed[0].id, "ineligible", reason="bad disk")
+    expect(submit_button(page)).to_have_text("Open 2 nodes")
+
+    assert_asks_again(page)
+
+
+def test_stopping_a_drain_asks_again_if_somebody_has_replaced_the_drain(server, page):
+    nodes = server.client.nodes
+    add_work_that_never_leaves(server, 0)
+    nodes.drain(node_id(0), NO_DEADLINE, reason="new kernel")
+    page.goto(f"{server.url}/ui/clients/{node_id(0)}")
+    click(page, "button", "Stop the drain…")
+    expect(submit_button(page)).to_be_enabled()
+
+    nodes.drain(node_id(0), DrainSpec(deadline=600 * NANOSECONDS), reason="bad disk")
+
+    assert_asks_again(page)

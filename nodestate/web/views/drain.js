@@ -210,7 +210,7 @@ export function StopDrainForm({ node, record, onClose }) {
   return html`
     <${ActionForm}
       submit="Stop draining ${node.name}"
-      consent=${before || error ? effect : null}
+      consent=${before || error ? effect + JSON.stringify(record.DrainStrategy) : null}
       choices=${choice}
       obstacle=${!node.isDraining && "Its drain is over."}
       reasonHint="upgrade postponed"

@@ -237,11 +237,15 @@ function ManyForm({ verb, done, batch, steps, consent, choices, children, ...pro
     onClose();
   }
   const all = plural(targets.length, "node");
-  const ids = targets.map((node) => node.id);
+  // Changes are counted: a node that is back among the targets may be closed for a new reason.
+  const ids = targets.map((node) => node.id).join();
+  const seen = useRef({ ids, changes: 0 }).current;
+  if (seen.ids !== ids) seen.changes++;
+  seen.ids = ids;
   return html`
     <${ActionForm}
       submit="${verb} ${all}"
-      consent=${consent === null ? null : `${ids} ${consent}`}
+      consent=${consent === null ? null : `${seen.changes} ${consent}`}
       choices=${JSON.stringify([[...ticked], choices, written])}
       obstacle=${!targets.length && `None of the selected nodes is left to ${verb.toLowerCase()}.`}
       reasonHint=${reasonHint}
