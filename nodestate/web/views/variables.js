@@ -24,6 +24,7 @@ const LIST_REREAD_MS = 10_000;
 const LISTED_MAX = 20_000;
 const PATH_PATTERN = "[a-zA-Z0-9_~\\/\\-]{1,128}";
 const HIDDEN = "••••••••";
+const LOCKED = "It is locked, so only its holder can change it.";
 const BLANK = { name: "", value: "", isShown: true };
 
 const NEW = { label: "New variable", Form: VariableForm };
@@ -273,11 +274,7 @@ async function change({ path, namespace }, cas, method, body, reason, onChange) 
     });
   } catch (error) {
     if (error.status !== 409 || !error.message.startsWith("{")) throw error;
-    if (JSON.parse(error.message).Lock) {
-      throw new Error(
-        "It is locked, so only its holder can change it. Nothing was changed.",
-      );
-    }
+    if (JSON.parse(error.message).Lock) throw new Error(`${LOCKED} Nothing was changed.`);
     throw new Error(
       cas || method === "DELETE"
         ? "Somebody has changed or deleted it meanwhile, so nothing was done."
@@ -393,7 +390,7 @@ function VariableForm({ path, namespace, record, error, onChange, onClose }) {
       submit="${opened ? "Save" : "Create"} ${place.path}"
       reasonHint="rotated"
       consent=${String(cas)}
-      obstacle=${error?.status === 403 && "Your token may no longer read it."}
+      obstacle=${error?.status === 403 ? "Your token may no longer read it." : record?.Lock && LOCKED}
       run=${save}
       done="${place.path} is saved."
       onClose=${close}
@@ -412,7 +409,8 @@ function VariableForm({ path, namespace, record, error, onChange, onClose }) {
 function DeleteForm({ path, namespace, record, error, onChange, onClose }) {
   // Without the right to read it, there is no index to go by.
   const cas = record?.ModifyIndex;
-  const obstacle = error?.status === 404 && "Somebody has deleted it already.";
+  const obstacle =
+    error?.status === 404 ? "Somebody has deleted it already." : record?.Lock && LOCKED;
   const keys = Object.keys(record?.Items ?? {});
   async function remove(reason) {
     await change({ path, namespace }, cas, "DELETE", undefined, reason, onChange);
