@@ -57,6 +57,11 @@ export function setParams(changes, options) {
 }
 
 export function startRouting() {
+  // The address has paths and typed filters. Not by `go`, which a form could cancel.
+  addEventListener("signout", () => {
+    history.replaceState(null, "", ROOT);
+    readAddress();
+  });
   addEventListener("popstate", () => {
     if (mayLeaveFor(location.href)) readAddress();
     else history.pushState(null, "", shown);

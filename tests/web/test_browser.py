@@ -1197,6 +1197,7 @@ def test_the_page_asks_for_a_token_and_offers_only_permitted_actions(page):
 
             client.acl.delete_token(tokens["rita"].accessor_id)
             sign_in(page, tokens["walt"].secret_id)
+            visit(page, f"/ui/clients/{node_id(0)}")
             click(page, "button", "Close to new work…")
             enter(page, "fan")
             expect(condition(page)).to_contain_text(
@@ -1206,7 +1207,6 @@ def test_the_page_asks_for_a_token_and_offers_only_permitted_actions(page):
             expect(lines(page).filter(has_text="web")).to_have_count(0)
             click(page, "button", "by walt")
             expect(lines(page)).to_have_count(1)
-            click(page, "link", "Fleet")
 
             change_token("walt", "jo")
             click(page, "link", "Show the jobs")

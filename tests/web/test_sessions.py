@@ -1,5 +1,7 @@
 """Tests that the end of a session clears the page, and that a session outlasts a server."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 from playwright.sync_api import expect
 
@@ -45,6 +47,11 @@ def root(url):
         yield client
 
 
+def as_without_a_leader(route):
+    is_stale = "stale" in route.request.url
+    route.fulfill(status=403 if is_stale else 503, body="not now")
+
+
 def expect_refusal(page, token):
     expect(headline(page)).to_contain_text("token is unknown", timeout=NOTICED_MS_MAX)
     assert token.secret_id not in page.evaluate("JSON.stringify(sessionStorage)")
@@ -68,6 +75,7 @@ def test_the_next_person_finds_no_draft(url, root, page, end):
         page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
 
     expect(page.locator("header .access")).to_have_text("eve")
+    visit(page, "/ui/jobs/run")
     expect(editor).to_have_value("")
 
 
@@ -85,7 +93,7 @@ def test_a_token_without_an_event_stream_loses_its_screen_within_seconds(
 
     expect_refusal(page, token)
     expect(page.get_by_role("combobox")).to_have_value("")
-    assert "typed" not in page.url
+    assert page.url == f"{url}/ui/"
 
 
 def test_a_hidden_tab_drops_its_screen_before_it_is_shown_again(url, root, own_page):
@@ -121,10 +129,6 @@ def test_the_end_of_a_session_asks_no_question(url, root, own_page):
 
 @pytest.mark.parametrize("refused", ["acl/permissions", "event/stream"])
 def test_a_follower_that_lags_ends_no_session(url, root, page, refused):
-    def as_without_a_leader(route):
-        is_stale = "stale" in route.request.url
-        route.fulfill(status=403 if is_stale else 503, body="not now")
-
     token = client_tokens(root, ann=RUNS_JOBS)["ann"]
     editor = main(page).locator("textarea").first
     page.goto(f"{url}/ui/jobs/run")
@@ -138,6 +142,33 @@ def test_a_follower_that_lags_ends_no_session(url, root, page, refused):
         "Not updated since", timeout=NOTICED_MS_MAX
     )
     expect(editor).to_have_value(SECRET)
+
+
+def test_a_refusal_that_outlasts_an_election_ends_the_session(url, root, own_page):
+    page, token = own_page, client_tokens(root, vera=READS_VARIABLES)["vera"]
+    page.goto(f"{url}/ui/variables")
+    sign_in(page, token.secret_id)
+    expect(page.locator("header .access")).to_have_text("vera")
+    page.route("**/v1/acl/permissions?*", as_without_a_leader)
+    expect(page.get_by_role("alert").first).to_contain_text("Not updated since")
+
+    page.clock.set_system_time(datetime.now(UTC) + timedelta(minutes=1))
+
+    expect_refusal(page, token)
+
+
+def test_a_link_keeps_its_address_when_it_replaces_a_live_token(url, root, page):
+    page.goto(url)
+    sign_in(page, client_tokens(root, ann=RUNS_JOBS)["ann"].secret_id)
+    expect(page.locator("header .access")).to_have_text("ann")
+    link = root.acl.create_one_time_token().one_time_secret_id
+    page.goto(f"{url}/ui/jobs?q=web&ott={link}")
+    expect(page.locator("header .access")).to_have_text("ann")
+
+    click(page, "button", "Switch to the link's token")
+
+    expect(page.locator("header .access")).to_have_text("Bootstrap Token")
+    assert page.url == f"{url}/ui/jobs?q=web"
 
 
 def test_a_write_is_not_retried_with_the_next_persons_token(url, root, own_page):
@@ -190,6 +221,25 @@ def test_a_policy_that_came_into_use_under_its_form_is_not_deleted(url, root, pa
     page.get_by_label("I agree").check()
     click(page, "button", "Delete spare")
     expect(page.get_by_role("status")).to_have_text("spare is deleted.")
+
+
+def test_a_token_that_was_changed_under_its_form_is_not_deleted(url, root, page):
+    token = client_tokens(root, unused=RUNS_JOBS)["unused"]
+    page.goto(f"{url}/ui/jobs")
+    sign_in(page, root.acl.own_token().secret_id)
+    expect(page.locator("header .access")).to_have_text("Bootstrap Token")
+    visit(page, f"/ui/settings/all-tokens/{token.accessor_id}")
+    click(page, "button", "Delete…")
+
+    root.acl.update_token(
+        TokenSpec(accessor_id=token.accessor_id, name="deployer", type="management")
+    )
+    main(page).locator("form button.main").click(force=True)
+
+    expect(page.get_by_role("button", name="Delete deployer")).to_be_disabled()
+    page.get_by_label("I agree").check()
+    click(page, "button", "Delete deployer")
+    expect(page.get_by_role("status")).to_have_text("deployer is deleted.")
 
 
 def test_a_new_policy_names_a_token_that_came_under_its_form(url, root, page):

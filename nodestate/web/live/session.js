@@ -28,6 +28,8 @@ const SILENCE_MS_MAX = 45_000;
 const PROBLEM_KEPT_MS = 5 * RETRY_MS_MAX;
 /** No stream tells a token for variables alone that it was deleted, or has expired. */
 const TOKEN_CHECK_MS = 3000;
+/** Longer than an election, and than trying each server. */
+const REFUSAL_DOUBTED_MS = 20_000;
 const REFRESH_MS = 30_000;
 const RESTARTING_MAX = 1000;
 const ALL = { namespace: "*" };
@@ -84,6 +86,8 @@ let secret = token.get();
 let running = new AbortController();
 let readingTurns = new AbortController();
 let problemAt = 0;
+/** Since when no server has accepted the token, and some have refused it; else 0. */
+let refusedAt = 0;
 
 export function startSession() {
   document.addEventListener("visibilitychange", restart);
@@ -166,12 +170,14 @@ async function askPermissions(query) {
 
 /**
  * A follower that lags may not know a new token or its policy yet, so the leader is asked too.
- * While there is no leader, a live session goes on: an election must not cost a draft.
+ * Without a leader, a live session goes on for a while: an election must not cost a draft.
  */
 async function confirmRefusal(refusal) {
   if (refusal.status !== 403) throw refusal;
+  refusedAt ||= Date.now();
+  const isDoubted = Date.now() - refusedAt < REFUSAL_DOUBTED_MS;
   return askPermissions(CURRENT).catch((error) => {
-    throw session.phase === "live" ? error : refusal;
+    throw session.phase === "live" && isDoubted ? error : refusal;
   });
 }
 
@@ -184,6 +190,7 @@ async function readPermissions(signal) {
       throw error;
     });
   signal.throwIfAborted();
+  refusedAt = 0;
   const hasChanged = JSON.stringify(permissions) !== JSON.stringify(session.permissions);
   session.permissions = permissions;
   const isOutdated = hasChanged && !may.doAnything();

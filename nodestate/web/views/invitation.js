@@ -3,6 +3,7 @@ import { html, useEffect } from "../html.js";
 import { token, write } from "../live/api.js";
 import { redraw } from "../live/redraw.js";
 import { session, signIn } from "../live/session.js";
+import { go } from "../route.js";
 import { showToast } from "./actions.js";
 import { Blank, Command } from "./parts.js";
 
@@ -37,7 +38,9 @@ async function exchange(secret) {
     const body = { OneTimeSecretID: secret };
     const { Token: own } = await write("/v1/acl/token/onetime/exchange", body);
     invitation = null;
+    const { href } = location; // the link's address, which the end of a session drops
     signIn(own.SecretID);
+    go(href, { replace: true });
     showToast({ text: `The link has signed you in as ${own.Name || own.AccessorID}.` });
   } catch (error) {
     show({ problem: error.status === 403 ? VOID : error.message });

@@ -12,7 +12,6 @@ import {
   link,
   nodeLink,
   serviceLink,
-  setParams,
   variableLink,
 } from "../route.js";
 import { Sign } from "./parts.js";
@@ -27,10 +26,7 @@ const LABEL = "Find a node, job, allocation, service or variable";
 /** The map lights what matches while it is typed. */
 export const search = { typed: "" };
 
-addEventListener("signout", () => {
-  search.typed = "";
-  setParams({ q: "" }, { replace: true });
-});
+addEventListener("signout", () => (search.typed = ""));
 
 const shortestFirst = (a, b) => a.name.length - b.name.length || byName(a, b);
 const first = (records, order = shortestFirst) =>

@@ -288,13 +288,19 @@ function warningsOf(id, tokens) {
   ].filter(Boolean);
 }
 
+function consentOf(id, tokens) {
+  const token = tokens.find((one) => one.id === id);
+  return JSON.stringify(token && [token.name, rights(token), warningsOf(id, tokens)]);
+}
+
 function DeleteForm({ token, tokens, onChange, onClose }) {
   if (!token) return null; // somebody else was quicker
   const warnings = warningsOf(token.id, tokens);
+  const consent = consentOf(token.id, tokens);
   async function remove(reason) {
     try {
-      const now = warningsOf(token.id, (await readNow("tokens")).map(toToken));
-      if (join(now) !== join(warnings)) throw new Error(CHANGED_MEANWHILE);
+      const now = consentOf(token.id, (await readNow("tokens")).map(toToken));
+      if (now !== consent) throw new Error(CHANGED_MEANWHILE);
       await write(`/v1/acl/token/${token.id}`, undefined, { method: "DELETE", reason });
     } finally {
       onChange();
@@ -303,7 +309,7 @@ function DeleteForm({ token, tokens, onChange, onClose }) {
     if (token.isOwn) signIn("");
   }
   return html`
-    <${ActionForm} submit="Delete ${token.name}" consent=${join(warnings)} reasonHint="has left" run=${remove} done="${token.name} is deleted." onClose=${onClose}>
+    <${ActionForm} submit="Delete ${token.name}" consent=${consent} reasonHint="has left" run=${remove} done="${token.name} is deleted." onClose=${onClose}>
       <p>Whoever uses it is refused at once. This cannot be undone.</p>
       ${warnings.map((text) => html`<p class="is-down">${text}</p>`)}
     <//>
