@@ -318,3 +318,178 @@ def test_the_editor_keeps_line_ends_and_refuses_a_misspelt_variable(server, page
     kept = client.jobs.submission("web", 1)
     assert kept.source == f" {text}"
     assert kept.variables == '# one\r\n# two\r\ncommand = "new"'
+
+
+@pytest.mark.parametrize("first", ['command = "first"', '{"command": "first"}'])
+def test_edit_opens_json_if_the_stored_variables_cannot_be_read(server, page, first):
+    """Nomad joins several variable files into one text, which may set a name twice."""
+    text = (
+        'variable "command" {}\njob "web" {\ngroup "main" {\ntask "app" {\n'
+        'driver = "exec"\nconfig { command = var.command }\n}\n}\n}\n'
+    )
+    client = server.client
+    joined = f'{first}\n\ncommand = "second"\n'
+    sent = SubmissionSent(source=text, format="hcl2", variables=joined)
+    parsed = client.jobs.parse(text.replace("{}", '{ default = "second" }'))
+    client.jobs.register(parsed, submission=sent)
+    page.goto(f"{server.url}/ui/jobs/run?edit=web")
+    expect(headline(page)).to_have_text("Edit web")
+
+    click(page, "button", "Plan")
+
+    expect(main(page)).to_contain_text("web would stay as it is")
+    expect(main(page)).to_contain_text("variables cannot be read")
+    click(page, "button", "Start over")
+    expect(page.get_by_role("textbox", name="Variables")).to_have_value(joined)
+    expect(main(page)).not_to_contain_text("variables cannot be read")
+
+
+def test_revert_names_a_count_that_the_earlier_version_does_not_allow(server, page):
+    client = server.client
+    client.jobs.register(job(count=2, Scaling={"Min": 1, "Max": 3}))
+    client.jobs.register(job(count=6))
+    page.goto(f"{server.url}/ui/jobs/web/versions")
+
+    click(page, "button", "Revert…")
+    expect(form(page)).to_contain_text("main goes from 6 to 2: version 0 allows 1 to 3")
+    submit(page, "Revert to version 0")
+
+    assert command_and_count(client) == ("serve", 2)
+
+
+def test_scale_warns_of_a_deployment_that_is_under_way(server, page):
+    server.run_agents(1, speed=100)
+    id_ = run_a_canary(server.client)
+    page.goto(f"{server.url}/ui/jobs/web")
+
+    click(page, "button", "Scale…")
+    expect(form(page)).to_contain_text(
+        "cannot be scaled until its deployment has ended"
+    )
+
+    server.client.deployments.fail(id_)
+    expect(form(page)).not_to_contain_text("cannot be scaled")
+
+
+def test_fail_asks_again_if_the_stable_version_has_lost_its_mark(server, page):
+    client = server.client
+    server.run_agents(1, speed=100)
+    run_a_canary(client, AutoRevert=True)
+    page.goto(f"{server.url}/ui/jobs/web")
+    click(page, "button", "Fail…")
+    expect(form(page)).to_contain_text("back to version 0")
+
+    client.jobs.set_stable("web", 0, stable=False)
+    click(page, "button", "Fail version 1")
+
+    expect(form(page)).to_contain_text("The job keeps this version")
+    assert client.jobs.deployment("web").status == "running"
+    page.get_by_label(AGREE).check()
+    submit(page, "Fail version 1")
+    assert command_and_count(client) == ("bad", 2)
+
+
+def running_ids(client, version):
+    return [
+        one.id
+        for one in client.jobs.allocations("web")
+        if (one.job_version, one.desired_status) == (version, "run")
+        and one.client_status == "running"
+    ]
+
+
+def test_promote_follows_a_pause_and_another_promotion(server, page):
+    client = server.client
+    server.run_agents(1, speed=100)
+    id_ = run_a_canary(client)
+    page.goto(f"{server.url}/ui/jobs/web")
+    click(page, "button", "Promote…")
+
+    client.deployments.pause(id_)
+    expect(form(page)).to_contain_text("Old allocations make way for the canaries now.")
+
+    client.deployments.promote(id_)
+    assert_blocked(page, "The canaries were promoted meanwhile.")
+    until(lambda: len(running_ids(client, 0)) == 1)
+
+
+def test_replace_says_that_a_paused_deployment_places_no_canary(server, page):
+    client = server.client
+    server.run_agents(1, speed=100)
+    id_ = run_a_canary(client)
+    (canary,) = until(lambda: running_ids(client, 1))
+    page.goto(f"{server.url}/ui/allocations/{canary}")
+    click(page, "button", "Stop and replace…")
+
+    client.deployments.pause(id_)
+
+    expect(form(page)).to_contain_text("only when its deployment is resumed")
+    page.get_by_label(AGREE).check()
+    submit(page, "Stop web.main")
+    expect(page.locator(".toast")).to_contain_text("is stopping.")
+    assert running_ids(client, 1) == []
+
+
+def test_replace_says_that_a_closed_node_gets_no_new_system_allocation(server, page):
+    client = server.client
+    server.run_agents(1, speed=100)
+    client.jobs.register(job() | {"Type": "system"})
+    (allocation,) = until(lambda: running_ids(client, 0))
+    page.goto(f"{server.url}/ui/allocations/{allocation}")
+    click(page, "button", "Stop and replace…")
+    expect(form(page)).to_contain_text("placed on the same node")
+
+    (node,) = client.nodes.list()
+    client.nodes.set_eligibility(node.id, "ineligible")
+
+    expect(form(page)).to_contain_text("only when its node is opened")
+    expect(page.get_by_label(AGREE)).to_be_visible()
+
+
+def test_launch_follows_a_job_that_changes_and_loses_its_schedule(server, page):
+    client = server.client
+
+    def register(command, *, enabled=True):
+        periodic = {"Specs": ["0 0 1 7 * 2099"], "Enabled": enabled}
+        parent = job(command=command) | {"Type": "batch", "Periodic": periodic}
+        client.jobs.register(parent)
+
+    register("serve")
+    page.goto(f"{server.url}/ui/jobs/web")
+    click(page, "button", "Launch now…")
+
+    register("new")
+    expect(form(page)).to_contain_text("A child of version 1")
+    page.get_by_label(AGREE).check()
+    submit(page, "Launch web")
+    (child,) = (one for one in client.jobs.list() if one.parent_id)
+    (group,) = client.jobs.read(child.id).task_groups
+    assert group.tasks[0].config["command"] == "new"
+
+    click(page, "button", "Launch now…")
+    register("new", enabled=False)
+    assert_blocked(page, "web has no enabled schedule")
+
+
+def test_dispatch_sends_no_file_that_the_form_no_longer_shows(server, page):
+    client = server.client
+
+    def register(rule):
+        parameters = {"ParameterizedJob": {"Payload": rule}}
+        client.jobs.register(job() | {"Type": "batch"} | parameters)
+
+    register("optional")
+    page.goto(f"{server.url}/ui/jobs/web")
+    click(page, "button", "Dispatch…")
+    chosen = {"name": "a.txt", "mimeType": "text/plain", "buffer": b"old"}
+    page.get_by_label("Or a file").set_input_files(chosen)
+
+    register("forbidden")
+    expect(page.get_by_label("Or a file")).to_have_count(0)
+    register("optional")
+    expect(page.get_by_label("Or a file")).to_have_value("")
+    page.get_by_label(AGREE).check()
+    submit(page, "Dispatch web")
+
+    (child,) = (one for one in client.jobs.list() if one.parent_id)
+    assert not client.jobs.read(child.id).payload

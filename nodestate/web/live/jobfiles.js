@@ -149,6 +149,21 @@ async function parse({ text, variables, flags }, namespace, isStrict = false) {
   }
 }
 
+/**
+ * Whether the variables that are stored with a file have a fault. Nomad joins several variable
+ * files into one text, which may set a name twice, or mix HCL with JSON.
+ */
+export async function hasFaultyVariables(file, namespace) {
+  if (!file.variables) return false;
+  try {
+    await parse(file, namespace);
+    return false;
+  } catch (error) {
+    // Any other fault is told by the plan.
+    return error.message.includes("variables.hcl") || error.field === "variables";
+  }
+}
+
 const groupsOf = (job) => [valueIn(job, "TaskGroups") ?? []].flat();
 const countOf = (group) =>
   valueIn(group, "Count") ?? valueIn(valueIn(group, "Scaling"), "Min") ?? 1;

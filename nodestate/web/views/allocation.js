@@ -308,9 +308,14 @@ function successorText(record) {
   if (isFailed && record.DeploymentStatus?.Canary) {
     return "It stops. As its deployment has failed, no new canary is placed.";
   }
-  const place = record.Job?.Type.startsWith("sys")
-    ? "on the same node"
-    : "where there is room";
+  if (deployment?.Status === "paused" && record.DeploymentStatus?.Canary) {
+    return "It stops. A new canary is placed only when its deployment is resumed.";
+  }
+  const isOnEachNode = record.Job?.Type.startsWith("sys");
+  if (isOnEachNode && fleet.nodes.get(record.NodeID)?.isOpen === false) {
+    return "It stops. A new one is placed only when its node is opened.";
+  }
+  const place = isOnEachNode ? "on the same node" : "where there is room";
   const text = `It stops here, and a new one is placed ${place}.`;
   // While canaries await promotion, a replacement keeps its predecessor's version.
   const keepsVersion = !group || (group.DesiredCanaries > 0 && !group.Promoted);
@@ -331,7 +336,7 @@ function ReplaceForm({ record, onClose }) {
       obstacle=${endedText(record)}
       reasonHint="it hangs"
       run=${(reason) => write(`/v1/allocation/${record.ID}/stop`, undefined, { reason })}
-      done="${record.Name} is being replaced."
+      done="${record.Name} is stopping."
       onClose=${onClose}
     >
       <p>${effect}</p>

@@ -1,6 +1,6 @@
 // Periodic and parameterized jobs: their children, and making another.
 import { bytes, plural, when } from "../format.js";
-import { html, useState } from "../html.js";
+import { html, useEffect, useState } from "../html.js";
 import { write } from "../live/api.js";
 import { childrenOf, newestFirst, unplacedCount, workOf } from "../live/fleet.js";
 import { jobLink } from "../route.js";
@@ -75,11 +75,15 @@ export function Children({ job }) {
 
 export function LaunchForm({ job, record, onClose }) {
   const options = { query: { namespace: job.namespace } };
+  const obstacle =
+    (record.Stop && `${job.name} was stopped meanwhile.`) ||
+    (!record.Periodic?.Enabled &&
+      `${job.name} has no enabled schedule, so it cannot be launched.`);
   return html`
     <${ActionForm}
       submit="Launch ${job.name}"
       consent=${String(record.JobModifyIndex)}
-      obstacle=${record.Stop && `${job.name} was stopped meanwhile.`}
+      obstacle=${obstacle}
       reasonHint="last night's run failed"
       run=${(reason) => write(`${job.path}/periodic/force`, undefined, { ...options, reason })}
       done="${job.name} is launched."
@@ -99,6 +103,11 @@ export function DispatchForm({ job, record, onClose }) {
   const [meta] = useState(new Map());
   const [text, setText] = useState("");
   const [file, setFile] = useState();
+  // The field of the file is empty when it comes back.
+  useEffect(() => setFile(), [rule === "forbidden"]);
+  const obstacle =
+    (record.Stop && `${job.name} was stopped meanwhile.`) ||
+    (!record.ParameterizedJob && `${job.name} is no longer parameterized.`);
 
   async function dispatch() {
     // The job may have changed since the user typed: send only the fields that are shown.
@@ -149,7 +158,7 @@ export function DispatchForm({ job, record, onClose }) {
     <${ActionForm}
       submit="Dispatch ${job.name}"
       consent=${String(record.JobModifyIndex)}
-      obstacle=${record.Stop && `${job.name} was stopped meanwhile.`}
+      obstacle=${obstacle}
       run=${dispatch}
       done="${job.name} is dispatched."
       onClose=${onClose}

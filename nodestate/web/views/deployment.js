@@ -1,9 +1,10 @@
 // A job's latest deployment: how far each group is, and promoting, pausing or failing it.
 import { join, number } from "../format.js";
 import { html, useState } from "../html.js";
-import { write } from "../live/api.js";
+import { CURRENT, read, write } from "../live/api.js";
 import { groupsOf, hasCanaries, isActive } from "../live/deployments.js";
 import { fleet } from "../live/fleet.js";
+import { JOB_CHANGED } from "../live/jobfiles.js";
 import { may } from "../live/session.js";
 import { ActionForm, Actions } from "./actions.js";
 import { Bar, useRecord } from "./parts.js";
@@ -13,17 +14,21 @@ const PAUSE = { label: "Pause", Form: PauseForm };
 const RESUME = { label: "Resume", Form: PauseForm };
 const FAIL = { label: "Fail", Form: FailForm };
 
+/** Why the canaries cannot be promoted now, if so. */
+function unpromotableText(deployment) {
+  const canaries = groupsOf(deployment).filter(hasCanaries);
+  if (!canaries.length) return "The canaries were promoted meanwhile.";
+  const areHealthy = canaries.every((one) => one.HealthyAllocs >= one.DesiredCanaries);
+  return !areHealthy && "Not every canary is healthy now.";
+}
+
 export function Deployment({ deployment }) {
   const { Status: status } = deployment;
-  const canaries = groupsOf(deployment).filter(hasCanaries);
-  const isPromotable =
-    canaries.length > 0 &&
-    canaries.every((group) => group.HealthyAllocs >= group.DesiredCanaries);
   const mayChange = (verb) =>
     isActive(deployment) &&
     may.inNamespace(deployment.Namespace, "submit-job", `${verb}-deployment`);
   const actions = [
-    isPromotable && mayChange("promote") && PROMOTE,
+    !unpromotableText(deployment) && mayChange("promote") && PROMOTE,
     mayChange("pause") && (status === "paused" ? RESUME : PAUSE),
     mayChange("fail") && FAIL,
   ];
@@ -88,13 +93,13 @@ const endedText = (deployment) =>
 function PromoteForm({ deployment, onClose }) {
   const effect =
     deployment.Status === "paused"
-      ? "The other allocations are replaced with this version once the deployment is resumed."
+      ? "Old allocations make way for the canaries now. The rest are replaced once the deployment is resumed."
       : "The other allocations are replaced with this version.";
   return html`
     <${ActionForm}
       submit="Promote version ${deployment.JobVersion}"
       consent=${effect}
-      obstacle=${endedText(deployment)}
+      obstacle=${endedText(deployment) || unpromotableText(deployment)}
       reasonHint="the canary looks fine"
       run=${(reason) => change(deployment, "promote", reason, { All: true })}
       done="The canaries are promoted."
@@ -124,19 +129,10 @@ function PauseForm({ deployment, onClose }) {
   `;
 }
 
-/** What failing a deployment does; null until the job's versions are read. */
-function useFailureText(deployment) {
-  const { JobID: name, Namespace: namespace, JobVersion: version } = deployment;
-  const reverts = groupsOf(deployment).some((group) => group.AutoRevert);
-  const { record, error } = useRecord(
-    reverts && `/v1/job/${encodeURIComponent(name)}/versions`,
-    { namespace },
-    fleet.jobs.get(`${name}@${namespace}`)?.index,
-  );
-  if (reverts && !record && !error) return null;
-  if (error) return "The job goes back to its latest stable version, if it has one.";
-  const stable = record?.Versions.find((one) => one.Stable);
-  if (!stable || stable.Version === version) {
+/** What failing a deployment does. `versions` are those of a job that reverts by itself. */
+function failureText(deployment, versions) {
+  const stable = versions?.Versions.find((one) => one.Stable);
+  if (!stable || stable.Version === deployment.JobVersion) {
     return "Nothing more is replaced. The job keeps this version until you revert it.";
   }
   const counts = stable.TaskGroups.map((one) => `${number(one.Count)} of ${one.Name}`);
@@ -144,14 +140,31 @@ function useFailureText(deployment) {
 }
 
 function FailForm({ deployment, onClose }) {
-  const effect = useFailureText(deployment);
+  const { JobID: name, Namespace: namespace } = deployment;
+  const reverts = groupsOf(deployment).some((group) => group.AutoRevert);
+  const path = reverts && `/v1/job/${encodeURIComponent(name)}/versions`;
+  const [rereads, setRereads] = useState(0);
+  const index = fleet.jobs.get(`${name}@${namespace}`)?.index;
+  const { record, error } = useRecord(path, { namespace }, [index, rereads].join());
+  let effect = failureText(deployment, record);
+  if (error) effect = "The job goes back to its latest stable version, if it has one.";
+  else if (reverts && !record) effect = null;
+  async function fail(reason) {
+    // No event tells that a version was marked stable or not by hand, so look once more.
+    const current = record && (await read(path, { namespace, ...CURRENT }));
+    if (current && failureText(deployment, current) !== effect) {
+      setRereads(rereads + 1);
+      throw new Error(JOB_CHANGED);
+    }
+    await change(deployment, "fail", reason);
+  }
   return html`
     <${ActionForm}
       submit="Fail version ${deployment.JobVersion}"
       consent=${effect}
       obstacle=${endedText(deployment)}
       reasonHint="errors in the canary"
-      run=${(reason) => change(deployment, "fail", reason)}
+      run=${fail}
       done="The deployment has failed."
       onClose=${onClose}
     >

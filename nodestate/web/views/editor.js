@@ -4,7 +4,14 @@ import { html, useEffect, useRef } from "../html.js";
 import { asInTextArea, withEdit } from "../line-ends.js";
 import { readUntil, sleep } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
-import { EMPTY_FILE, isJson, openJob, planFile, runPlan } from "../live/jobfiles.js";
+import {
+  EMPTY_FILE,
+  hasFaultyVariables,
+  isJson,
+  openJob,
+  planFile,
+  runPlan,
+} from "../live/jobfiles.js";
 import { redraw } from "../live/redraw.js";
 import { may, session } from "../live/session.js";
 import { address, go, jobLink, route, splitKey } from "../route.js";
@@ -16,6 +23,9 @@ const EXAMPLES = ["service", "batch", "system", "sysbatch", "short"];
 const FILE_BYTES_MAX = 1_000_000;
 const ARRIVAL_MS_MAX = 3000;
 const ARRIVAL_STEP_MS = 50;
+const FAULTY_VARIABLES =
+  "The job's stored variables cannot be read, so this is its JSON. " +
+  "Start over opens its file and variables, for you to mend.";
 
 /**
  * By what they edit. A changed draft outlives its view, but not the page: it may hold
@@ -42,7 +52,7 @@ function change(draft, changes) {
 /** Put another file into the editor. What the user wrote can be brought back. */
 function load(draft, file, base = draft.base) {
   if (isChanged(draft)) draft.replaced = { file: draft.file, base: draft.base };
-  change(draft, { file, loaded: file, base, plan: null, problem: null });
+  change(draft, { file, loaded: file, base, plan: null, problem: null, notice: null });
 }
 
 /** Do one thing at a time, and keep what went wrong. */
@@ -99,8 +109,16 @@ function Draft({ draft }) {
       const opened = await openJob(edited, asJson);
       load(draft, opened.file, opened.current);
     });
+  const openFirst = () =>
+    attempt(draft, async () => {
+      let opened = await openJob(edited, false);
+      const isFaulty = await hasFaultyVariables(opened.file, edited.namespace);
+      if (isFaulty) opened = await openJob(edited, true);
+      load(draft, opened.file, opened.current);
+      draft.notice = isFaulty && FAULTY_VARIABLES;
+    });
   useEffect(() => {
-    if (edited && !base) open(false);
+    if (edited && !base) openFirst();
     return () => {
       isShown.current = false;
       if (!isWorthKeeping(draft)) drafts.delete(draft.id);
@@ -153,6 +171,7 @@ function Draft({ draft }) {
         ${edited ? html`<p class="dim">From version ${edited.version || base.Version}.</p>` : html`<${Namesake} />`}
       <//>
       <${Beginnings} draft=${draft} onReopen=${open} />
+      ${draft.notice && html`<p class="notice">${draft.notice}</p>`}
       <${CodeField}
         label="Job file"
         placeholder="Paste a job file in HCL or JSON."

@@ -1,6 +1,7 @@
 // Start, Scale and Revert. Each runs a kept version of a job, with some counts, after its plan.
 import { join, number } from "../format.js";
 import { html, useEffect, useState } from "../html.js";
+import { isActive } from "../live/deployments.js";
 import { fleet, workOf } from "../live/fleet.js";
 import {
   haveSameTasks,
@@ -29,16 +30,31 @@ export const isFinishedChild = (job) => Boolean(job.parentKey) && job.status ===
 
 const groupIn = (version, name) => version.TaskGroups.find((one) => one.Name === name);
 
+function allows(group, count) {
+  const { Min: min = 0, Max: max = Infinity } = group.Scaling ?? {};
+  return min <= count && count <= max;
+}
+
 /** The counts that the job has now, by group, where `version` has others and allows these. */
 function keptCounts(record, version) {
   const differs = ({ Name: name, Count: count }) => {
     const group = groupIn(version, name);
-    const { Min: min = 0, Max: max = Infinity } = group?.Scaling ?? {};
-    return group && group.Count !== count && min <= count && count <= max;
+    return group && group.Count !== count && allows(group, count);
   };
   return Object.fromEntries(
     record.TaskGroups.filter(differs).map((one) => [one.Name, one.Count]),
   );
+}
+
+/** A sentence for each count that cannot be kept. Not every token may see that in a plan. */
+function lostCountTexts(record, version, counts) {
+  return record.TaskGroups.flatMap(({ Name: name, Count: count }) => {
+    const group = groupIn(version, name);
+    if (!group || Object.hasOwn(counts, name) || allows(group, count)) return [];
+    const change = `${name} goes from ${number(count)} to ${number(group.Count)}`;
+    const limits = `${number(group.Scaling.Min)} to ${number(group.Scaling.Max)}`;
+    return `${change}: version ${version.Version} allows ${limits}.`;
+  });
 }
 
 async function revert(job, record, version, counts, reason) {
@@ -186,11 +202,13 @@ function PlannedForm(props) {
       <${Effects} answer=${plan.answer} job=${version} />
     `;
   } else if (plan) content = html`<p class="dim">Your token may not ask for a plan.</p>`;
+  const lostCounts = version ? lostCountTexts(record, version, counts) : [];
   const consent =
     plan && JSON.stringify([record.JobModifyIndex, version.Version, summaryOf(plan)]);
   return html`
     <${ActionForm} ...${{ ...form, consent, choices }} obstacle=${fault} run=${runPlanned}>
       ${children}
+      ${lostCounts.map((text) => html`<p class="is-down">${text}</p>`)}
       ${!fault && html`<div class="plan">${content}</div>`}
     <//>
   `;
@@ -244,6 +262,8 @@ export function ScaleForm({ job, record, onClose }) {
     (isFinishedChild(job) && `${job.name} has finished meanwhile.`) ||
     (!group && `${job.name} no longer has a group ${name}.`) ||
     (!count && "Enter a count.");
+  // No obstacle: the record does not tell a written update block from the default one.
+  const mayBeRefused = version === record && isActive(fleet.deployments.get(job.key));
   return html`
     <${PlannedForm}
       ...${{ job, record, version, counts, obstacle, onClose }}
@@ -277,6 +297,7 @@ export function ScaleForm({ job, record, onClose }) {
         />
       </label>
       ${field}
+      ${mayBeRefused && html`<p class="dim">A job with an update block cannot be scaled until its deployment has ended.</p>`}
     <//>
   `;
 }
