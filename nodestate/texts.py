@@ -17,8 +17,6 @@ from nodestate.errors import TextError
 FILE_BYTES_MAX: Final = 1 << 20
 """The default limit on the size of an input file; it equals a server's default for a request
 body."""
-TEST_FOLDER_VARIABLE: Final = "NODESTATE_TEST_DIR"
-"""Names a folder for the files of the tool under test, and so marks a test's environment."""
 BYTE_ORDER_MARK: Final = "\ufeff"
 PIPE_READ_ONCE: Final = (
     "a pipe can be read only once, and that is not enough: save it to a file first"

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from nodestate.texts import TEST_FOLDER_VARIABLE
-
+TEST_FOLDER_VARIABLE: Final = "NODESTATE_TEST_DIR"
+"""Names a folder for the files of the tool under test, and so marks a test's environment."""
 _NOWHERE: Final = "http://127.0.0.1:0"
 """An address at which no server can listen."""
 _HOST: Final = "127.0.0.1"

@@ -14,11 +14,11 @@ from typing import Any, Final
 
 from cluster.bench.agents import TASK
 from cluster.workload.fleet import make_node, node_id, secret_id
-from nodestate.calls.problems import NO_LEADER
 from nodestate.errors import RpcError
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.rpc.client import RpcClient
 from nodestate.rpc.codec import Message
+from nodestate.wire.problems import NO_LEADER
 
 PING_S: Final = 30.0
 HOLD_S: Final = 5.0

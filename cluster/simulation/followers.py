@@ -17,8 +17,8 @@ from nodestate.api.endpoints.allocations import list_allocations
 from nodestate.api.endpoints.nodes import list_nodes
 from nodestate.calls import changes
 from nodestate.calls.changes import FIRST_INDEX, WRITES_MAX
-from nodestate.calls.problems import ProblemError
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.wire.problems import ProblemError
 
 LOOK_S: Final = 0.1
 """The interval at which a blocked query is inspected. An answer that is due must come within one

@@ -43,7 +43,6 @@ from nodestate.calls import agents, services
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.keyring import Cipher
 from nodestate.calls.options import ReadOptions
-from nodestate.calls.problems import ProblemError
 from nodestate.calls.waiting import wait_until_fresh
 from nodestate.client import Query
 from nodestate.errors import (
@@ -79,6 +78,7 @@ from nodestate.model.outcome import CollectNow, IdempotencyKey, Refused
 from nodestate.model.service import ServiceInstance
 from nodestate.testing.simulated.stand_ins import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
+from nodestate.wire.problems import ProblemError
 from nodestate.wire.waits import WATCH_WAIT_S
 from nodestate.wire.work import AllocationSent, ReportSent
 

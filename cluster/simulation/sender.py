@@ -45,7 +45,7 @@ from nodestate.api.request import IDEMPOTENCY_KEY
 from nodestate.api.routes import ROUTES
 from nodestate.calls import waiting
 from nodestate.calls.options import ReadOptions
-from nodestate.calls.problems import ProblemError, problem_of
+from nodestate.calls.problems import problem_of
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import NODES, State
 from nodestate.model import command as commands
@@ -64,6 +64,7 @@ from nodestate.model.outcome import NOT_YET, Accepted, IdempotencyKey, RefusalCo
 from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.loop import START_NS
 from nodestate.watch import record_key, table_key
+from nodestate.wire.problems import ProblemError
 
 T = TypeVar("T")
 

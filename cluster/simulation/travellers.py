@@ -17,11 +17,11 @@ import msgspec
 from cluster.checkers.raft import NO_SURPRISE
 from cluster.simulation.sender import DirectCall, serve_route
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
-from nodestate.calls.problems import ProblemError
 from nodestate.errors import NoLeaderError, RequestError
 from nodestate.fsm.state import State
 from nodestate.model.encoding import from_json_value
 from nodestate.wire.history import HistoryEntry, HistoryPage, OutageList
+from nodestate.wire.problems import ProblemError
 
 PAST: Final = "a read of the past answers what a read then answered"
 OUTAGES: Final = "a node is in a listed outage exactly while lists showed it as down"

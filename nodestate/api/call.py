@@ -50,7 +50,7 @@ from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.changes import FIRST_INDEX, Interest
 from nodestate.calls.options import ALL_NAMESPACES, STALE_READ, Query, ReadOptions
 from nodestate.calls.permissions import Need
-from nodestate.calls.problems import Problem, ProblemError, too_many
+from nodestate.calls.problems import too_many
 from nodestate.calls.waiting import (
     is_fresh,
     is_recovered,
@@ -81,6 +81,7 @@ from nodestate.query.paging import parse_per_page
 from nodestate.tls.contexts import Holder, holder_of
 from nodestate.watch import WatchKey
 from nodestate.wire.nodes import REQUIRE_LEADER_HEADER
+from nodestate.wire.problems import Problem, ProblemError
 
 _READS: Final = frozenset({"GET", "HEAD"})
 _WHEN: Final = frozenset({"index", "wait", "stale", "consistent"})

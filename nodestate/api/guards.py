@@ -20,10 +20,8 @@ from nodestate.api.route import Route
 from nodestate.calls.audit import Audit, Entry, key_digest
 from nodestate.calls.caller import caller_of, client_of
 from nodestate.calls.permissions import NODE_SECRET
-from nodestate.calls.problems import (
-    ProblemError,
-)
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
+from nodestate.wire.problems import ProblemError
 
 NO_ROUTE: Final = "none"
 HIDDEN: Final = "hidden"

@@ -32,13 +32,10 @@ from nodestate.api.warnings import SCHEDULED_ROUTES, warn_of_pause, warning_line
 from nodestate.api.web import WebPage
 from nodestate.calls.authorization import authorize
 from nodestate.calls.options import NO_QUERY, Query
-from nodestate.calls.problems import (
-    INTERNAL,
-    Problem,
-    problem_of,
-)
+from nodestate.calls.problems import INTERNAL, problem_of
 from nodestate.errors import NodestateError, NoLeaderError
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
+from nodestate.wire.problems import Problem
 
 PARAMETERS_MAX: Final = 64
 """The maximum number of query parameters in one request."""

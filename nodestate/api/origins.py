@@ -22,11 +22,9 @@ from aiohttp.hdrs import ACCEPT_LANGUAGE, HOST, ORIGIN, REFERER, UPGRADE, USER_A
 from multidict import istr
 
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
-from nodestate.calls.problems import (
-    Problem,
-)
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.model.text import SHOWN_MAX
+from nodestate.wire.problems import Problem
 
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 """Methods that are not checked for their origin, because they only read."""

@@ -17,7 +17,6 @@ from nodestate.api.call import HttpCall, begin_read
 from nodestate.api.replies import Reply
 from nodestate.api.route import TEXT, Header, Parameter, Route, integer
 from nodestate.calls.options import Query
-from nodestate.calls.problems import Problem, ProblemError
 from nodestate.clock import Pace
 from nodestate.errors import HistoryError, RequestError, TrimmedHistoryError
 from nodestate.fsm.state import State
@@ -27,6 +26,7 @@ from nodestate.history.recorder import History
 from nodestate.interfaces import StateView
 from nodestate.model.text import parse_rfc3339
 from nodestate.wire.history import AT_INDEX_HEADER
+from nodestate.wire.problems import Problem, ProblemError
 
 HISTORY_READS_MAX: Final = 32
 PAST_READS_MAX: Final = 4

@@ -13,8 +13,8 @@ from aiohttp.http_exceptions import (
     TransferEncodingError,
 )
 
-from nodestate.calls.problems import Problem
 from nodestate.model.text import LONG_SHOWN_MAX
+from nodestate.wire.problems import Problem
 
 INVALID_METHOD: Final = "Invalid method"
 EMPTY_BODY: Final = "Request body is empty"

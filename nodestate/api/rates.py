@@ -12,9 +12,9 @@ from math import ceil
 from typing import Final
 
 from nodestate.api.connections import Connection
-from nodestate.calls.problems import Problem
 from nodestate.clock import Clock
 from nodestate.config.settings import ServerConfig
+from nodestate.wire.problems import Problem
 
 BURST_S: Final = 2.0
 """The size of a permitted burst, in seconds' worth of requests. One request is always permitted."""

@@ -16,7 +16,6 @@ from nodestate.api.lists import Creation, Selection
 from nodestate.api.route import flag
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.options import Query, ReadOptions
-from nodestate.calls.problems import Problem, ProblemError
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.keys import job_allocations_key, job_evaluations_key
 from nodestate.fsm.state import State
@@ -27,6 +26,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.node_id import record_id_prefix
 from nodestate.query.paging import parse_record_token
 from nodestate.watch import record_key
+from nodestate.wire.problems import Problem, ProblemError
 
 R = TypeVar("R", Allocation, Evaluation, Deployment)
 

@@ -23,7 +23,7 @@ from nodestate.calls.options import (
     Query,
     ReadOptions,
 )
-from nodestate.calls.problems import Problem, ProblemError, too_large
+from nodestate.calls.problems import too_large
 from nodestate.config.settings import CONSISTENT_READS, ServerConfig
 from nodestate.errors import RequestError
 from nodestate.model.decoding import misfit_text
@@ -33,6 +33,7 @@ from nodestate.model.namespace import NAMESPACE_PATTERN
 from nodestate.model.text import excerpt, parse_bool, parse_duration_ns
 from nodestate.texts import BYTE_ORDER_MARK, json_fault
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REASON_CHARACTERS_MAX
+from nodestate.wire.problems import Problem, ProblemError
 
 # Query parameters: split, decoded, and validated in the same order as in Nomad.
 

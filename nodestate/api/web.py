@@ -20,8 +20,8 @@ from multidict import istr
 from nodestate.api.call import HttpBackend, problem_reply
 from nodestate.api.problems import wrong_method
 from nodestate.api.replies import TEXT_TYPE, Body, Reply
-from nodestate.calls.problems import Problem
 from nodestate.config.settings import is_loopback
+from nodestate.wire.problems import Problem
 
 DIRECTORY: Final = Path(__file__).parent.parent / "web"
 EXAMPLES: Final = DIRECTORY.parent / "examples"

@@ -34,13 +34,7 @@ from nodestate.calls.external_nodes import external_registration
 from nodestate.calls.forgotten import returns_closed
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import NODE_WRITE
-from nodestate.calls.problems import (
-    NO_LEADER,
-    OUTCOME_UNKNOWN,
-    ProblemError,
-    refused,
-    too_large,
-)
+from nodestate.calls.problems import refused, too_large
 from nodestate.calls.sizes import OversizeError, check_sizes
 from nodestate.calls.waiting import wait_until_past
 from nodestate.clock import Pace
@@ -120,6 +114,7 @@ from nodestate.wire.nodes import (
     NodeWritten,
     ServerListed,
 )
+from nodestate.wire.problems import NO_LEADER, OUTCOME_UNKNOWN, ProblemError
 from nodestate.wire.work import AllocationSent, AllocationsReported, ReportSent
 
 INVALID_STATUS: Final = "invalid status for node"
@@ -198,7 +193,7 @@ async def register_external(
 ) -> NodeWritten:
     """Register an external node; like `register`, but only for a caller with `node:write`."""
     await _authorize_external(caller)
-    registration = external_registration(sent, caller.backend.ids)
+    registration = external_registration(sent, caller.backend.ids.new_id)
     return await _register_one(caller, replace(registration, cas_index=cas_index))
 
 
@@ -311,7 +306,7 @@ def _judged(
         return NodeRegistered(id=sent.id, error=NOT_PERMITTED.reason)
     try:
         if sent.external:
-            return external_registration(sent, caller.backend.ids)
+            return external_registration(sent, caller.backend.ids.new_id)
         return _checked_registration(caller, sent)
     except RequestError as error:
         return NodeRegistered(id=sent.id, error=str(error))

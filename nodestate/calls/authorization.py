@@ -16,12 +16,7 @@ from typing import Any, Final
 from nodestate.acl.tasks import awaits_admission, is_task_token
 from nodestate.calls.caller import LEADER_POLL_S, Caller
 from nodestate.calls.permissions import NODE_READ_OR_AGENT, NODE_WRITE, Need
-from nodestate.calls.problems import (
-    NO_LEADER,
-    NOT_CURRENT,
-    ProblemError,
-    refused,
-)
+from nodestate.calls.problems import NOT_CURRENT, refused
 from nodestate.calls.waiting import (
     wait_until_linearizable,
     wait_until_recovered,
@@ -39,6 +34,7 @@ from nodestate.model.command import SERVER, BootstrapByDigest
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Refused
 from nodestate.model.text import parse_bool
+from nodestate.wire.problems import NO_LEADER, ProblemError
 
 FRESH_S_MAX: Final = 1.0
 """How long a refusal may wait for this server to catch up with the leader."""

@@ -35,15 +35,7 @@ from nodestate.calls.permissions import (
     Agents,
     Need,
 )
-from nodestate.calls.problems import (
-    MISSING_NODE_ID,
-    NO_LEADER,
-    NOT_CAUGHT_UP,
-    Problem,
-    ProblemError,
-    refused,
-    too_many,
-)
+from nodestate.calls.problems import MISSING_NODE_ID, NOT_CAUGHT_UP, refused, too_many
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
@@ -104,6 +96,7 @@ from nodestate.observers import Observer
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.watch import Watch, WatchKey, record_key, table_key
 from nodestate.wire.nodes import ServerListed
+from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 
 LEADER_POLL_S: Final = 0.05
 """How often a request that needs a leader checks whether there is one."""

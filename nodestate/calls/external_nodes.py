@@ -1,6 +1,7 @@
-"""Validates the registration of an external node; `calls.agents` proposes it."""
+"""Validates the registration of an external node, for a server and for the tools that send it."""
 
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
@@ -9,7 +10,6 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.calls.sizes import check_sizes
-from nodestate.clock import IdSource
 from nodestate.errors import RequestError
 from nodestate.model.command import Registration
 from nodestate.model.decoding import misfit_text
@@ -40,11 +40,11 @@ _LABEL: Final = r"\w[\w-]{0,62}"
 _HOST_NAME: Final = re.compile(rf"(?:{_LABEL}\.)*(?!\d+\.?$){_LABEL}\.?", re.ASCII)
 
 
-def external_registration(sent: NodeSent, ids: IdSource) -> Registration:
+def external_registration(sent: NodeSent, new_id: Callable[[], str]) -> Registration:
     """Return an external node's registration; `RequestError` names any invalid field."""
     check_external(sent)
     node = Node(
-        id=sent.id or ids.new_id(),
+        id=sent.id or new_id(),
         external=True,
         name=sent.name,
         address=sent.address or UNSET,

@@ -38,7 +38,6 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from structlog.stdlib import BoundLogger
 
-from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.clock import Clock, give_way
 from nodestate.errors import (
     JournalError,
@@ -54,6 +53,7 @@ from nodestate.interfaces import Disk, StateView
 from nodestate.model.variable import Variable, VariableKey, variable_text
 from nodestate.texts import key_words
 from nodestate.watch import Watch, table_key
+from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 from nodestate.wire.variables import UNDECRYPTABLE, WITHOUT_KEY
 
 KEYRING_FILE: Final = "keyring"

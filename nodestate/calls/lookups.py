@@ -13,7 +13,6 @@ from msgspec.structs import asdict, replace
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.changes import FIRST_INDEX, Interest
 from nodestate.calls.options import ReadOptions
-from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.services import as_served, mark_of, services_in, table_index
 from nodestate.calls.waiting import (
     wait_until_fresh,
@@ -27,6 +26,7 @@ from nodestate.fsm.state import SERVICES, State
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import Node
 from nodestate.model.service import ServiceInstance
+from nodestate.wire.problems import Problem, ProblemError
 from nodestate.wire.services import FoundInstance, FoundName
 
 NOT_AN_AGENT: Final = Problem(

@@ -2,21 +2,21 @@
 
 from collections.abc import Callable, Mapping
 from types import NoneType
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Protocol
 
 import msgspec
 from msgspec.structs import asdict, replace
 
-from nodestate.fsm.capacity import Claim, Totals, Usage, totals_of
-from nodestate.jobspec.agent_support import is_own_agent
 from nodestate.model.node import (
+    DYNAMIC_PORT_MAX,
+    DYNAMIC_PORT_MIN,
     CpuResources,
     LegacyResources,
     Node,
     NodeResources,
     ReservedResources,
 )
-from nodestate.planning.ports import DYNAMIC_PORT_MAX, DYNAMIC_PORT_MIN
+from nodestate.model.totals import totals_of
 from nodestate.wire import ABSENT
 from nodestate.wire.nodes import Amounts, FullNode, NodeStub
 
@@ -76,7 +76,7 @@ def _legacy_resources(node: Node) -> LegacyResources:
     if node.resources:
         return node.resources
     owned = node.node_resources or _NO_NODE_RESOURCES
-    networks = owned.networks if is_own_agent(node) else None
+    networks = owned.networks if node.has_own_agent else None
     return replace(_in_old_form(owned), networks=networks)
 
 
@@ -88,7 +88,18 @@ def _version(node: Node) -> str:
     return (node.attributes or {}).get("nomad.version", "")
 
 
-def amounts(of: Claim | Totals | Usage) -> Amounts:
+class _Resources(Protocol):
+    """What a node offers, what its allocations use, or what one allocation claims."""
+
+    @property
+    def cpu(self) -> int: ...
+    @property
+    def memory_mb(self) -> int: ...
+    @property
+    def disk_mb(self) -> int: ...
+
+
+def amounts(of: _Resources) -> Amounts:
     return Amounts(cpu=of.cpu, memory_mb=of.memory_mb, disk_mb=of.disk_mb)
 
 

@@ -8,8 +8,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-import msgspec
-
 from nodestate.errors import (
     BehindError,
     NodestateError,
@@ -21,24 +19,18 @@ from nodestate.errors import (
 )
 from nodestate.interfaces import Recovery
 from nodestate.model.outcome import PERMISSION_DENIED, RefusalCode, Refused
+from nodestate.wire.problems import (
+    NO_LEADER,
+    OUTCOME_IS_UNKNOWN,
+    OUTCOME_UNKNOWN,
+    Problem,
+    ProblemError,
+)
 
-NO_LEADER: Final = "No cluster leader"
-SHORTEST_BODIES: Final = (
-    'the shortest bodies are {"Node": {"External": true, "Name": "web1"}} for a machine without '
-    'an agent, and {"Node": {"ID": "<uuid>", "SecretID": "<uuid>", "Name": "web2", '
-    '"Attributes": {"kernel.name": "linux"}, "Datacenter": "dc1"}} for an agent'
-)
-"""The text that is appended to the error for an incomplete registration over HTTP."""
-OUTCOME_UNKNOWN: Final = (
-    "outcome unknown: not applied before the deadline, and it may still be; "
-    "read the node to find out, or ask again with the same Idempotency-Key"
-)
 MISSING_NODE_ID: Final = "missing node ID"
 INTERNAL_ERROR: Final = "internal error"
 RETRY_AFTER_S: Final = 1
 
-OUTCOME_NONE: Final = b"none"
-OUTCOME_IS_UNKNOWN: Final = b"unknown"
 
 REFUSAL_STATUS: Final = {
     RefusalCode.INVALID: 400,
@@ -51,24 +43,6 @@ REFUSAL_STATUS: Final = {
     # Nor this code: `Caller.propose` checks the permission again and retries.
     RefusalCode.OUTDATED_PERMIT: 409,
 }
-
-
-class Problem(msgspec.Struct, frozen=True):
-    """An error answer. With `closes`, the connection is closed and the body left unread."""
-
-    status: int
-    text: str
-    headers: bytes = b""
-    outcome: bytes = OUTCOME_NONE
-    closes: bool = False
-
-
-class ProblemError(RequestError):
-    """An error that carries its own status and text."""
-
-    def __init__(self, problem: Problem) -> None:
-        super().__init__(problem.text)
-        self.problem = problem
 
 
 _RETRY: Final = b"Retry-After: %d\r\n" % RETRY_AFTER_S

@@ -23,7 +23,6 @@ from nodestate.calls import agents
 from nodestate.calls.caller import Caller
 from nodestate.calls.changes import Concern, Interest
 from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.calls.problems import ProblemError
 from nodestate.calls.sizes import TEXT_CHARACTERS_MAX, check_sizes
 from nodestate.clock import Clock, in_slices
 from nodestate.errors import RequestError
@@ -35,6 +34,7 @@ from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.service import FAILING, ServiceInstance, as_heard, instance_fault
 from nodestate.planning.steps import filtered
 from nodestate.query.filters import compile_filter, records_per_step
+from nodestate.wire.problems import ProblemError
 from nodestate.wire.services import (
     DOUBTED,
     SUSPECTED,

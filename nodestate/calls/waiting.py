@@ -10,13 +10,7 @@ from typing import Final
 from nodestate.calls.caller import Backend, Caller, client_of
 from nodestate.calls.changes import Interest
 from nodestate.calls.options import ReadOptions
-from nodestate.calls.problems import (
-    NO_LEADER,
-    NOT_CAUGHT_UP,
-    NOT_RECOVERED,
-    ProblemError,
-    too_many,
-)
+from nodestate.calls.problems import NOT_CAUGHT_UP, NOT_RECOVERED, too_many
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import (
     BehindError,
@@ -26,6 +20,7 @@ from nodestate.errors import (
 from nodestate.fsm.state import State
 from nodestate.interfaces import Recovery
 from nodestate.watch import WatchKey
+from nodestate.wire.problems import NO_LEADER, ProblemError
 
 JITTER_PART: Final = 16
 """A wait is extended by up to 1/16, so that waiters do not all time out together."""

@@ -30,11 +30,11 @@ from nodestate.model.node import (
     PORT_MAX,
     CpuResources,
     DeviceResource,
-    LegacyResources,
     NetworkResource,
     Node,
     Port,
 )
+from nodestate.model.totals import resources_of, totals_of
 
 V = TypeVar("V", int, str)
 S = TypeVar("S", int, InstanceKey)
@@ -237,50 +237,6 @@ def _has_twice(items: Sequence[Any]) -> bool:
     return len(set(items)) < len(items)
 
 
-class Totals(Struct, frozen=True, gc=False):
-    """A node's resources minus the reserved ones."""
-
-    cpu: int
-    memory_mb: int
-    disk_mb: int
-    networks: Sequence[NetworkResource]
-
-
-def totals_of(node: Node) -> Totals:
-    """Return the allocatable resources, from the legacy fields if the new ones are unset."""
-    cpu, memory_mb, disk_mb, networks = _all_of(node)
-    kept = node.reserved_resources
-    if kept is not None:
-        return Totals(
-            cpu - kept.cpu.cpu_shares,
-            memory_mb - kept.memory.memory_mb,
-            disk_mb - kept.disk.disk_mb,
-            networks,
-        )
-    older = node.reserved or LegacyResources()
-    return Totals(
-        cpu - older.cpu, memory_mb - older.memory_mb, disk_mb - older.disk_mb, networks
-    )
-
-
-def _all_of(node: Node) -> tuple[int, int, int, list[NetworkResource]]:
-    """Return the node's CPU, memory, disk and networks, including what it reserves."""
-    found = node.node_resources
-    if found is not None:
-        return (
-            found.cpu.cpu_shares,
-            found.memory.memory_mb,
-            found.disk.disk_mb,
-            _with_device(found.networks),
-        )
-    older = node.resources or LegacyResources()
-    return older.cpu, older.memory_mb, older.disk_mb, _with_device(older.networks)
-
-
-def _with_device(networks: list[NetworkResource] | None) -> list[NetworkResource]:
-    return [network for network in networks or () if network.device]
-
-
 def reservable_cores(node: Node) -> set[int]:
     """Return the cores that a task may reserve for its exclusive use."""
     found = node.node_resources
@@ -299,7 +255,7 @@ def core_count(node: Node) -> int:
 
 def shares_per_core(node: Node) -> int:
     """Return the MHz of one core. The node's `core_count` must not be 0."""
-    cpu, *_ = _all_of(node)
+    cpu, *_ = resources_of(node)
     return cpu // core_count(node)
 
 

@@ -58,6 +58,9 @@ NodeKey = NewType("NodeKey", str)
 
 NODE_EVENTS_MAX: Final = 10
 CONDITIONS_MAX: Final = 32
+DYNAMIC_PORT_MIN: Final = 20_000
+DYNAMIC_PORT_MAX: Final = 32_000
+"""The range of dynamic ports of a node that names none."""
 PORT_MAX: Final = 65_535
 DEFAULT_POOL: Final = "default"
 DEFAULT_NETWORK: Final = "default"

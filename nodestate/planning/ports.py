@@ -14,12 +14,18 @@ from msgspec.structs import replace
 from nodestate.fsm.capacity import Room
 from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocatedPort
-from nodestate.model.node import DEFAULT_NETWORK, PORT_MAX, NetworkResource, Node, Port
+from nodestate.model.node import (
+    DEFAULT_NETWORK,
+    DYNAMIC_PORT_MAX,
+    DYNAMIC_PORT_MIN,
+    PORT_MAX,
+    NetworkResource,
+    Node,
+    Port,
+)
 from nodestate.model.text import SHOWN_MAX
 from nodestate.planning.randomness import SeededRandom
 
-DYNAMIC_PORT_MIN: Final = 20_000
-DYNAMIC_PORT_MAX: Final = 32_000
 PROBES_MAX: Final = 20
 ADDRESSES_MAX: Final = 256
 """How many addresses of a network are tried."""

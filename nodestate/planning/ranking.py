@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.fsm.capacity import devices_on, totals_of
+from nodestate.fsm.capacity import devices_on
 from nodestate.jobspec.agent_support import (
     ROOT,
     agent_user,
@@ -68,6 +68,7 @@ from nodestate.model.node import (
     Port,
 )
 from nodestate.model.text import parse_bool
+from nodestate.model.totals import totals_of
 from nodestate.planning.devices import DeviceNeeds, Offers
 from nodestate.planning.occupancy import Occupancy, Tally
 from nodestate.planning.ports import host_addresses

@@ -40,7 +40,6 @@ from nodestate.calls.permissions import (
     may_list_services,
     may_read_services,
 )
-from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.calls.sent_nodes import read_ordinary_node
 from nodestate.calls.sizes import OversizeError, check_sizes
 from nodestate.calls.waiting import (
@@ -109,6 +108,7 @@ from nodestate.wire.nodes import (
     NodeWritten,
     ServerListed,
 )
+from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 from nodestate.wire.variables import VariableStub, variable_shown, variable_stub
 from nodestate.wire.work import AllocationSent, ReportSent
 

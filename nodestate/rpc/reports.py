@@ -8,11 +8,12 @@ import asyncio
 from typing import Final
 
 from nodestate.calls.caller import Caller
-from nodestate.calls.problems import OUTCOME_UNKNOWN, refused
+from nodestate.calls.problems import refused
 from nodestate.errors import NodestateError, OutcomeUnknownError
 from nodestate.model.command import AgentReport, ReportAllocations
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
+from nodestate.wire.problems import OUTCOME_UNKNOWN
 
 BATCH_S: Final = 0.05
 """How long the first report of a batch waits for others."""

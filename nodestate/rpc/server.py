@@ -8,12 +8,7 @@ from typing import Final
 from nodestate.calls.audit import Audit, Entry
 from nodestate.calls.caller import Backend, caller_of
 from nodestate.calls.options import NO_SUCH_REGION
-from nodestate.calls.problems import (
-    INTERNAL,
-    NO_LEADER,
-    Problem,
-    problem_of,
-)
+from nodestate.calls.problems import INTERNAL, problem_of
 from nodestate.calls.waiting import is_fresh
 from nodestate.errors import (
     BehindError,
@@ -39,6 +34,7 @@ from nodestate.rpc.connection import Stream
 from nodestate.rpc.endpoints import ENDPOINTS, HARMLESS_WRITES, WRITES
 from nodestate.rpc.reports import ReportBatcher
 from nodestate.rpc.router import Router
+from nodestate.wire.problems import NO_LEADER, Problem
 
 FRESHNESS_INTERVAL_S: Final = 0.5
 METHOD_CHARACTERS_MAX: Final = 128

@@ -9,9 +9,9 @@ import re
 import zlib
 from typing import Final, NamedTuple
 
-from nodestate.calls.problems import SHORTEST_BODIES
 from nodestate.client.messages import WARNING_HEADER
 from nodestate.testing.proxy import Exchange
+from nodestate.wire.problems import SHORTEST_BODIES
 
 OBJECTIONS_MAX: Final = 50
 ANSWER_BYTES_MAX: Final = 64 << 10

@@ -24,9 +24,9 @@ from nodestate.testing.snapshots import Snapshot
 from nodestate.testing.states import CONSISTENT, states_since
 from nodestate.testing.stubs import Stubs
 from nodestate.testing.switches import SwitchedProcess
-from nodestate.texts import TEST_FOLDER_VARIABLE
 from nodestate.tool_environment import (
     OF_ANOTHER_CLUSTER,
+    TEST_FOLDER_VARIABLE,
     cluster_variables,
 )
 

@@ -18,7 +18,6 @@ from urllib.parse import unquote
 
 from typing_extensions import override
 
-from nodestate.calls.problems import OUTCOME_UNKNOWN
 from nodestate.errors import NodestateError
 from nodestate.model.text import parse_duration_ns
 from nodestate.testing.cluster import Cluster
@@ -27,6 +26,7 @@ from nodestate.testing.programs import now_s
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 from nodestate.testing.servers import READY_S_MAX, ServerFault
 from nodestate.testing.states import CONSISTENT
+from nodestate.wire.problems import OUTCOME_UNKNOWN
 
 REQUESTS_KEPT_MAX: Final = 1000
 SLOW_DRAIN_S: Final = 5.0

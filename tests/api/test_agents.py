@@ -10,7 +10,6 @@ import msgspec
 import pytest
 
 from nodestate.calls import agents as agent_calls
-from nodestate.calls.problems import SHORTEST_BODIES
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from nodestate.model.command import RegisterNodes
@@ -26,6 +25,7 @@ from nodestate.model.outcome import (
     TimersAnswer,
 )
 from nodestate.wire.nodes import NodeSent
+from nodestate.wire.problems import SHORTEST_BODIES
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
 from tests.api.guarding import READER, guard, told
 from tests.api.working import (

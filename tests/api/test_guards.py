@@ -13,8 +13,8 @@ from nodestate.api.middleware import PARAMETERS_MAX
 from nodestate.api.origins import OriginCheck
 from nodestate.api.rates import BURST_S, RequestRates
 from nodestate.calls.caller import WaiterCounts
-from nodestate.calls.problems import ProblemError
 from nodestate.config.settings import ServerConfig, ServerEntry
+from nodestate.wire.problems import ProblemError
 from tests.api.aclworld import UNKNOWN_SECRET, bootstrapped
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, read_answer, request_bytes
 from tests.build import node_body

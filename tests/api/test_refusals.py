@@ -5,15 +5,9 @@ import asyncio
 import pytest
 
 from nodestate import errors
-from nodestate.calls.problems import (
-    INTERNAL,
-    REFUSAL_STATUS,
-    Problem,
-    ProblemError,
-    problem_of,
-    refused,
-)
+from nodestate.calls.problems import INTERNAL, REFUSAL_STATUS, problem_of, refused
 from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.wire.problems import Problem, ProblemError
 from tests import build
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, UNKNOWN_ID
 from tests.api.guarding import KINDS, told

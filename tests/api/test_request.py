@@ -18,7 +18,6 @@ from nodestate.api.request import (
     parse_read_options,
     read_namespace,
 )
-from nodestate.calls.problems import ProblemError
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import RequestError
 from nodestate.model.decoding import to_struct
@@ -37,6 +36,7 @@ from nodestate.model.node import (
 )
 from nodestate.model.text import NO_TIME, Timestamp, parse_bool
 from nodestate.wire.nodes import DrainSent, EligibilitySent
+from nodestate.wire.problems import ProblemError
 
 # Query parameters.
 

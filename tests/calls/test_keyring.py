@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.calls.keyring import KEYRING_FILE, Cipher, Keyring, Members
-from nodestate.calls.problems import ProblemError
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
 from nodestate.storage.disk import SystemDisk
+from nodestate.wire.problems import ProblemError
 from tests.api.conftest import MemoryDisk, logger_into
 from tests.fakes import FakeClock, FakeReplica, settle
 from tests.fsm.pooling import put_variable

@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, Phase, given, seed, settings, strategies as 
 from schemathesis import GenerationMode
 from schemathesis.checks import CHECKS
 
-from nodestate.calls.problems import NO_LEADER, OUTCOME_UNKNOWN
 from nodestate.local.processes import take_free_ports
+from nodestate.wire.problems import NO_LEADER, OUTCOME_UNKNOWN
 from tests.api.closed_document import closed_document
 from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
 from tests.api.working import DRIVERS, ROOM

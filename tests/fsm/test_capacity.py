@@ -15,7 +15,6 @@ from nodestate.fsm.capacity import (
     claim_of,
     parse_ports,
     room_left,
-    totals_of,
 )
 from nodestate.model.allocation import (
     AllocatedResources,
@@ -30,6 +29,7 @@ from nodestate.model.node import (
     Node,
     Port,
 )
+from nodestate.model.totals import totals_of
 from tests.build import allocation, node_resources, sized_node
 
 ADDRESS = "10.0.0.1"

@@ -196,7 +196,7 @@ VALID_VALUES = {
 
 def register_node(sent):
     if sent.external:
-        return register(external_registration(sent, SequentialIds()))
+        return register(external_registration(sent, SequentialIds().new_id))
     return register(registration_of(sent))
 
 

@@ -22,7 +22,7 @@ from nodestate.local.processes import (
     read_server_files,
     take_free_ports,
 )
-from nodestate.planning.ports import DYNAMIC_PORT_MIN
+from nodestate.model.node import DYNAMIC_PORT_MIN
 from tests.fakes import FakeClock
 
 ROOT = Path(__file__).parents[2]

@@ -5,14 +5,13 @@ from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
 from nodestate.fsm.capacity import Claim, Room
-from nodestate.model.node import NetworkResource, Port
-from nodestate.planning.ports import (
-    ADDRESSES_MAX,
+from nodestate.model.node import (
     DYNAMIC_PORT_MAX,
     DYNAMIC_PORT_MIN,
-    addresses_of,
-    assign_network,
+    NetworkResource,
+    Port,
 )
+from nodestate.planning.ports import ADDRESSES_MAX, addresses_of, assign_network
 from nodestate.planning.randomness import SeededRandom
 from tests.planning.fleets import node
 

@@ -7,11 +7,11 @@ from contextlib import nullcontext
 
 import pytest
 
-from nodestate.calls.problems import SHORTEST_BODIES
 from nodestate.testing import testbed
 from nodestate.testing.objections import Objections
 from nodestate.testing.proxy import Exchange, plain_answer
 from nodestate.testing.trials import REQUESTS_KEPT_MAX
+from nodestate.wire.problems import SHORTEST_BODIES
 from tests.cli.conftest import run_command
 from tests.testing.fake_testbed import Bed
 

@@ -64,7 +64,6 @@ from nodestate.calls.authorization import authorize_if, make_current
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import ANY_TOKEN, MANAGEMENT, OPEN
-from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.clock import Pace
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
@@ -129,6 +128,7 @@ from nodestate.wire.acl import (
     RoleSent,
     TokenSent,
 )
+from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 
 # Tokens. A secret appears only in the answer for a single token, which only its holder
 # or a management token gets.

@@ -25,7 +25,7 @@ from nodestate.calls import agents as agent_calls
 from nodestate.calls.admissions import task_tokens
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET, OWN_AGENT
-from nodestate.calls.problems import ProblemError, refused, too_large
+from nodestate.calls.problems import refused, too_large
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.model.decoding import list_at
@@ -38,6 +38,7 @@ from nodestate.wire.nodes import (
     TaskTokens,
     TaskTokensAsked,
 )
+from nodestate.wire.problems import ProblemError
 from nodestate.wire.work import AllocationsReported, ReportSent
 
 CLOSE_S_MAX: Final = 0.5

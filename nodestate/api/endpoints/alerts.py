@@ -25,7 +25,6 @@ from nodestate.api.route import (
 from nodestate.api.shapes import encode
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_WRITE
-from nodestate.calls.problems import OUTCOME_UNKNOWN, ProblemError
 from nodestate.clock import Pace, in_slices
 from nodestate.errors import NodestateError, OutcomeUnknownError, RequestError
 from nodestate.fsm.conditions import TOO_MANY, decide_set_conditions, is_overruled
@@ -47,6 +46,7 @@ from nodestate.model.outcome import Refused
 from nodestate.model.text import SHOWN_MAX, excerpt
 from nodestate.planning.steps import RUN_RECORDS, Steps
 from nodestate.wire.alerts import AlertSent, AlertSkipped, AlertsSent, AlertsTaken
+from nodestate.wire.problems import OUTCOME_UNKNOWN, ProblemError
 
 VERSION: Final = "4"
 SOURCE: Final = "alertmanager"

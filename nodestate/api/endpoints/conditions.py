@@ -12,7 +12,7 @@ from nodestate.api.shapes import describe_update
 from nodestate.calls.agents import claimed_secret_digest
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_READ_OR_OWN_AGENT, NODE_WRITE_OR_OWN_AGENT
-from nodestate.calls.problems import Problem, ProblemError, refused
+from nodestate.calls.problems import refused
 from nodestate.errors import RequestError
 from nodestate.fsm.conditions import decide_set_conditions, is_overruled
 from nodestate.fsm.state import NODES
@@ -35,6 +35,7 @@ from nodestate.model.outcome import NODE_NOT_FOUND, Accepted, Refused
 from nodestate.model.text import excerpt, format_duration
 from nodestate.watch import record_key
 from nodestate.wire.nodes import ConditionSent, NodeUpdated
+from nodestate.wire.problems import Problem, ProblemError
 
 RESERVED_SOURCE: Final = f'only the servers may have the Source "{SERVERS_SOURCE}"'
 

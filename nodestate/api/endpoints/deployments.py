@@ -43,7 +43,7 @@ from nodestate.calls.permissions import (
     NAMESPACE_READ_JOB,
     in_some_namespace,
 )
-from nodestate.calls.problems import Problem, ProblemError, refused
+from nodestate.calls.problems import refused
 from nodestate.calls.sizes import check_sizes
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError
@@ -76,6 +76,7 @@ from nodestate.wire.deployments import (
     PauseSent,
     PromotionSent,
 )
+from nodestate.wire.problems import Problem, ProblemError
 from nodestate.wire.work import AllocationStub
 
 DEPLOYMENT: Final = "deployment"

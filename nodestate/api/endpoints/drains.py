@@ -31,7 +31,7 @@ from nodestate.calls.audit import Audit
 from nodestate.calls.node_shapes import FilteredNode
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import NODE_READ
-from nodestate.calls.problems import Problem, ProblemError, too_large
+from nodestate.calls.problems import too_large
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.clock import in_slices, take_turn
 from nodestate.errors import RequestError
@@ -80,6 +80,7 @@ from nodestate.wire.nodes import (
     ProspectShown,
     VerdictShown,
 )
+from nodestate.wire.problems import Problem, ProblemError
 
 INVALID_DEADLINE: Final = (
     "invalid deadline: expected a duration such as 1h30m, or nanoseconds"

@@ -27,7 +27,7 @@ from nodestate.calls.authorization import authorize
 from nodestate.calls.caller import client_of
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import EVENTS
-from nodestate.calls.problems import ProblemError, too_many
+from nodestate.calls.problems import too_many
 from nodestate.calls.waiting import is_fresh, wait_until_fresh, wait_until_linearizable
 from nodestate.clock import TIMER_GRAIN_S, Pace
 from nodestate.errors import PermissionDeniedError, RequestError
@@ -37,6 +37,7 @@ from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, ACL_TOKENS
 from nodestate.model.text import SHOWN_MAX
 from nodestate.watch import Waiter, table_key
 from nodestate.wire.events import EventsStreamed
+from nodestate.wire.problems import ProblemError
 from nodestate.wire.waits import WATCH_WAIT_S
 
 # A consumer is a position in the event history, which advances at its connection's pace. A slow

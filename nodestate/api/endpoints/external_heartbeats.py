@@ -15,7 +15,7 @@ from nodestate.api.route import BATCH_LIMIT, WRITES, Route, write_of
 from nodestate.calls.audit import Audit
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.permissions import NODE_WRITE
-from nodestate.calls.problems import NO_LEADER, too_large, writing_batch
+from nodestate.calls.problems import too_large, writing_batch
 from nodestate.clock import give_way, in_slices
 from nodestate.errors import (
     NoLeaderError,
@@ -30,6 +30,7 @@ from nodestate.model.outcome import ExternalAnswer, HearExternal
 from nodestate.planning.drains import in_batches
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered
 from nodestate.wire.nodes import ExternalHeard, ExternalHeartbeatsSent
+from nodestate.wire.problems import NO_LEADER
 
 ENTRIES_PER_CALL_MAX: Final = 200_000
 NODES_PER_QUESTION_MAX: Final = 2048

@@ -20,7 +20,6 @@ from nodestate.api.replies import Reply
 from nodestate.api.request import read_cas
 from nodestate.api.route import INDEX, READS, REPLAYED, WRITES, Route
 from nodestate.calls.permissions import NODE_READ, NODE_WRITE
-from nodestate.calls.problems import ProblemError
 from nodestate.calls.sizes import check_sizes
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
@@ -34,6 +33,7 @@ from nodestate.model.node_meta import (
 )
 from nodestate.model.text import excerpt
 from nodestate.wire.agent_proxy import MetadataSent, NodeMetadata
+from nodestate.wire.problems import ProblemError
 
 CHANGES_MAX: Final = 2 * METADATA_KEYS_MAX
 """The maximum number of keys in one request: enough to remove all keys of a node, and to set as

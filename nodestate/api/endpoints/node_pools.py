@@ -46,7 +46,6 @@ from nodestate.calls.permissions import (
     NODE_POOL_WRITE,
     NODE_READ,
 )
-from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import NODE_POOLS, State
@@ -61,6 +60,7 @@ from nodestate.model.outcome import NODE_POOL_NOT_FOUND
 from nodestate.model.text import excerpt
 from nodestate.watch import record_key
 from nodestate.wire.nodes import PoolSchedulerSent, PoolSent, PoolShown
+from nodestate.wire.problems import Problem, ProblemError
 from nodestate.wire.work import JobStub
 
 OTHER_POOL: Final = "Node pool name does not match request path"

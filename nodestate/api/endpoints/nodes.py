@@ -49,7 +49,6 @@ from nodestate.calls.permissions import (
     NODE_WRITE,
     NODE_WRITE_OR_OWN_AGENT,
 )
-from nodestate.calls.problems import ProblemError
 from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.drains import inherits_start_first
@@ -80,6 +79,7 @@ from nodestate.wire.nodes import (
     NodeWritten,
     PurgeSent,
 )
+from nodestate.wire.problems import ProblemError
 
 INVALID_FIELDS: Final = f"Failed to parse node list fields: {NO_BOOL}"
 INVALID_ENABLE: Final = "invalid enable value"

@@ -42,13 +42,6 @@ from nodestate.api.route import (
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import MANAGEMENT, OPERATOR_READ, OPERATOR_WRITE
-from nodestate.calls.problems import (
-    NO_LEADER,
-    OUTCOME_IS_UNKNOWN,
-    OUTCOME_UNKNOWN,
-    Problem,
-    ProblemError,
-)
 from nodestate.calls.waiting import wait_until_fresh, wait_until_linearizable
 from nodestate.config.settings import SETTINGS, ServerConfig, allowed, split_address
 from nodestate.errors import (
@@ -93,6 +86,13 @@ from nodestate.wire.operator import (
     SchedulerConfigurationShown,
     ServerHealth,
     ServiceTrouble,
+)
+from nodestate.wire.problems import (
+    NO_LEADER,
+    OUTCOME_IS_UNKNOWN,
+    OUTCOME_UNKNOWN,
+    Problem,
+    ProblemError,
 )
 
 WORD_SHOWN_MAX: Final = 128

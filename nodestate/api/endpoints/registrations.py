@@ -15,12 +15,7 @@ from nodestate.api.warnings import WARNINGS_MAX
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET
-from nodestate.calls.problems import (
-    SHORTEST_BODIES,
-    ProblemError,
-    problem_of,
-    too_large,
-)
+from nodestate.calls.problems import problem_of, too_large
 from nodestate.calls.sent_nodes import hint_for, read_node, unused_node_keys
 from nodestate.clock import Pace
 from nodestate.errors import RequestError
@@ -35,6 +30,7 @@ from nodestate.wire.nodes import (
     NodeWritten,
     RegistrationSent,
 )
+from nodestate.wire.problems import SHORTEST_BODIES, ProblemError
 
 _INCOMPLETE: Final = " for client registration"
 """The end of Nomad's texts for a missing part of a node."""

@@ -62,7 +62,7 @@ from nodestate.calls.permissions import (
     SERVICE_LIST,
     SERVICE_READ,
 )
-from nodestate.calls.problems import ProblemError, too_large
+from nodestate.calls.problems import too_large
 from nodestate.calls.waiting import wait_for_news
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import (
@@ -77,6 +77,7 @@ from nodestate.model.job import JobKey
 from nodestate.model.service import ServiceInstance
 from nodestate.query.filters import records_per_step
 from nodestate.query.paging import parse_per_page
+from nodestate.wire.problems import ProblemError
 from nodestate.wire.services import (
     NAMES_MAX,
     FailingService,

@@ -43,7 +43,7 @@ from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import make_current
 from nodestate.calls.keyring import Cipher, ciphers_in
 from nodestate.calls.permissions import MANAGEMENT, OPERATOR_SNAPSHOT_SAVE
-from nodestate.calls.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError, refused
+from nodestate.calls.problems import refused
 from nodestate.calls.sealed_keys import save_with_keys
 from nodestate.calls.waiting import wait_until_linearizable, wait_until_recovered
 from nodestate.errors import (
@@ -73,6 +73,7 @@ from nodestate.model.outcome import Refused
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
 from nodestate.storage.snapshot_format import KeyInserter
 from nodestate.wire.operator import NOT_CONSENTED
+from nodestate.wire.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError
 from nodestate.wire.variables import KEYS_APART, KEYS_MISSING
 
 SNAPSHOTS_MAX: Final = 1

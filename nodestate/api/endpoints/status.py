@@ -36,7 +36,7 @@ from nodestate.api.route import (
 from nodestate.api.shapes import encode
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
-from nodestate.calls.problems import Problem, ProblemError, too_many
+from nodestate.calls.problems import too_many
 from nodestate.calls.waiting import is_fresh
 from nodestate.config.settings import LOG_LEVELS, split_address
 from nodestate.errors import PermissionDeniedError, RequestError
@@ -55,6 +55,7 @@ from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.watch import table_key
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
+from nodestate.wire.problems import Problem, ProblemError
 
 PROTOCOL: Final = 2  # Nomad's gossip protocol version; typed clients expect a number
 RAFT_PROTOCOL: Final = "3"

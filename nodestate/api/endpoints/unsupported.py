@@ -23,9 +23,9 @@ from nodestate.calls.permissions import (
     NAMESPACE_READ_JOB,
     OPEN,
 )
-from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.watch import table_key
+from nodestate.wire.problems import Problem, ProblemError
 
 INDEX: Final = 1
 """The index of an empty table; 0 would make a blocking client spin."""

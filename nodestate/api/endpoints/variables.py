@@ -53,7 +53,6 @@ from nodestate.calls.permissions import (
     check_variable,
     of_some_variable,
 )
-from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.waiting import wait_for_news, wait_until_fresh
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.locks import held_lease
@@ -78,6 +77,7 @@ from nodestate.model.variable import (
     VariableKey,
 )
 from nodestate.watch import table_key
+from nodestate.wire.problems import Problem, ProblemError
 from nodestate.wire.variables import (
     LockSent,
     RootKeyInBackups,

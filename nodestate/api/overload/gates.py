@@ -17,9 +17,9 @@ from typing import Final
 
 from nodestate.api.overload.queues import NEWEST_FIRST_S, FairQueue
 from nodestate.calls.caller import Backend, Caller, caller_of
-from nodestate.calls.problems import NO_LEADER
 from nodestate.clock import TIMER_GRAIN_S, Timer
 from nodestate.errors import NoLeaderError, TooBusyError
+from nodestate.wire.problems import NO_LEADER
 
 ITERATION_S_MAX: Final = 0.02
 """For how long a gate lets new requests begin at once, in one iteration of the event loop."""

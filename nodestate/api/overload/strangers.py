@@ -20,10 +20,11 @@ from nodestate.api.replies import Reply
 from nodestate.api.request import read_ahead
 from nodestate.api.route import Route
 from nodestate.calls.caller import UNKNOWN, caller_of
-from nodestate.calls.problems import NO_LEADER, ProblemError, too_many
+from nodestate.calls.problems import too_many
 from nodestate.clock import take_turn
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import ANONYMOUS
+from nodestate.wire.problems import NO_LEADER, ProblemError
 
 SMALL_BODY_BYTES_MAX: Final = 64 << 10
 """A body up to this size never waits here. A real node's registration has 5 to 50 KiB."""

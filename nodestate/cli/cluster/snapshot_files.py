@@ -12,7 +12,6 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.calls.keyring import Cipher
-from nodestate.calls.problems import ProblemError
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
 from nodestate.model.secrets import REDACTED, SecretBytes, redacted
@@ -27,6 +26,7 @@ from nodestate.storage.snapshot_format import (
     decode_opening,
     snapshot_name,
 )
+from nodestate.wire.problems import ProblemError
 
 READ_BYTES: Final = 1 << 20
 

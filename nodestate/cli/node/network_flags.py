@@ -9,8 +9,13 @@ from nodestate.cli.flags import Flag, key_values
 from nodestate.cli.session import Session
 from nodestate.config.settings import split_address
 from nodestate.fsm.capacity import parse_ports
-from nodestate.model.node import DEFAULT_NETWORK, PORT_MAX, HostNetwork
-from nodestate.planning.ports import DYNAMIC_PORT_MAX, DYNAMIC_PORT_MIN
+from nodestate.model.node import (
+    DEFAULT_NETWORK,
+    DYNAMIC_PORT_MAX,
+    DYNAMIC_PORT_MIN,
+    PORT_MAX,
+    HostNetwork,
+)
 
 NETWORK_FLAGS: Final = (
     key_values("host-network", "a network that ports may name: NAME=INTERFACE|CIDR"),

@@ -13,13 +13,14 @@ from nodestate.calls.admissions import NOT_ON_NODE
 from nodestate.calls.agents import claimed_secret_digest, masked_error
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_SECRET
-from nodestate.calls.problems import ProblemError, refused
+from nodestate.calls.problems import refused
 from nodestate.errors import NodestateError, RpcError
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.jobspec.features import DISK_MIGRATION, features_of
 from nodestate.model.allocation import LOST, UNKNOWN, Allocation
 from nodestate.planning.disks import awaited_tasks, disk_holders
 from nodestate.wire.nodes import DiskAsked, DiskPage
+from nodestate.wire.problems import ProblemError
 
 PAGE_S_MAX: Final = 7.0
 """How long the old node may take for a page; shorter than the asking agent's wait."""

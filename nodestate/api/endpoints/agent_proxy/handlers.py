@@ -68,7 +68,6 @@ from nodestate.calls.permissions import (
     NODE_WRITE,
     need_name,
 )
-from nodestate.calls.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError
 from nodestate.errors import (
     FrameError,
     MessageTooLargeError,
@@ -87,6 +86,7 @@ from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
 from nodestate.model.text import parse_bool
 from nodestate.wire.agent_proxy import RestartSent, SignalSent
+from nodestate.wire.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError
 
 ANSWER_S_MAX: Final = 120.0
 """How long an agent may take to answer. It answers a restart only when the task has ended."""

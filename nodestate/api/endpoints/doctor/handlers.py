@@ -32,7 +32,6 @@ from nodestate.api.route import PRETTY, READS, REGION, Route, indexless_read
 from nodestate.calls.authorization import authorize
 from nodestate.calls.checkups import Checkup
 from nodestate.calls.permissions import AGENT_READ, ANY_TOKEN, NODE_READ, OPEN, Need
-from nodestate.calls.problems import ProblemError
 from nodestate.calls.waiting import is_fresh
 from nodestate.clock import in_slices
 from nodestate.config.settings import is_loopback, split_address
@@ -42,6 +41,7 @@ from nodestate.metrics import MetricsSummary
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.node_rules import pinned
 from nodestate.wire.doctor import NOTE, Diagnosis, Finding
+from nodestate.wire.problems import ProblemError
 
 PEER_S_MAX: Final = 2.0
 TOKEN_S_MAX: Final = 2.0

@@ -42,7 +42,7 @@ from nodestate.calls.options import NO_SUCH_REGION
 from nodestate.calls.permissions import (
     need_name,
 )
-from nodestate.calls.problems import Problem, ProblemError, refused
+from nodestate.calls.problems import refused
 from nodestate.calls.waiting import wait_until_fresh
 from nodestate.clock import in_slices
 from nodestate.errors import PermissionDeniedError, RequestError
@@ -80,6 +80,7 @@ from nodestate.planning.updates import as_stored, repeats_old_version, with_know
 from nodestate.planning.views import JobViews
 from nodestate.wire import ABSENT
 from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
+from nodestate.wire.problems import Problem, ProblemError
 from nodestate.wire.work import (
     DesiredUpdates,
     EvaluationSent,
