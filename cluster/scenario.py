@@ -30,11 +30,11 @@ from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.history import Part
 from cluster.stage import TARGETS, Engine, names_of
 from cluster.workload.operations import AddMachine, Aim, Operation, RunTasks, Workload
-from nodestate.calls.changes import WRITES_MAX
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import TextError
+from nodestate.formats.texts import text_of
 from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
-from nodestate.texts import text_of
+from nodestate.server.calls.changes import WRITES_MAX
 
 DURATION_MS_MAX: Final = 24 * 3_600_000
 STEPS_MAX: Final = 10_000

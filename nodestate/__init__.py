@@ -15,21 +15,21 @@ It is a replicated state machine. Each server has a full copy of the state, call
   replicas are equal at the same log index.
 - **Reads are local, and linearizable.** A server answers from its own replica, once it has applied
   the leader's commit index (ReadIndex). A blocking query also waits for a change.
-- **Only the leader acts on its own.** Its heartbeat timers, drainer and scheduler in `leader/`
+- **Only the leader acts on its own.** Its heartbeat timers, drainer and scheduler in `server/leader/`
   change the state as any caller does: by proposing commands.
 
 Read these first. They follow one request to drain a node; paths are inside this package.
 
 1. `Node` in `model/node.py` is the record of a machine.
-2. `drain_node` in `api/endpoints/nodes.py` builds the command, `SetDrain` in `model/command.py`.
+2. `drain_node` in `server/api/endpoints/nodes.py` builds the command, `SetDrain` in `model/command.py`.
 3. `LogProposer.propose` in `replication/proposer.py` sends the command to the leader.
 4. `Engine` in `raft/core.py` replicates the entry, and commits it once
    `Journal.run` in `storage/journal.py` has synced it to disk on a majority of the servers.
 5. PySyncObj's apply loop hands the entry to the replica, through `raft/pysyncobj.py`.
 6. `apply` in `fsm/machine.py` calls the command's rule, and writes the events to the tables.
 7. `decide_set_drain` in `fsm/drains.py` is the rule: it starts, updates or cancels the drain.
-8. `Watch.wake` in `watch.py` wakes the blocking queries for the node.
-9. `Drainer` in `leader/drainer.py` moves the node's allocations, and completes the drain.
+8. `Watch.wake` in `changes/watch.py` wakes the blocking queries for the node.
+9. `Drainer` in `server/leader/drainer.py` moves the node's allocations, and completes the drain.
    `planning/drains.py` decides which allocations move next.
 
 The other rules of the Nodes API are `decide_register` in `fsm/nodes.py`, with those for

@@ -11,7 +11,7 @@ def main() -> int:
     """Run the command line; Ctrl-C ends it quietly even while it is being imported."""
     if sys.platform == "win32":
         # Imported late: on other systems, no import may run before Ctrl-C and SIGHUP are handled.
-        from nodestate.portable import NEEDS_WSL  # noqa: PLC0415  see above
+        from nodestate.system.portable import NEEDS_WSL  # noqa: PLC0415  see above
 
         sys.stderr.write(f"{NEEDS_WSL}\n")
         return 1
@@ -19,7 +19,7 @@ def main() -> int:
         return _run()
     # Block SIGHUP, so that a reload during start-up waits until `systemd.on_reload` handles it.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
-    from nodestate import log_buffer  # noqa: PLC0415  other commands start without it
+    from nodestate.system import log_buffer  # noqa: PLC0415  other commands start without it
 
     with log_buffer.under_stderr():
         return _run()

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from nodestate.errors import ConfigError
-from nodestate.portable import CA_FOLDER
-from nodestate.texts import PIPE_READ_ONCE, is_pipe
+from nodestate.formats.texts import PIPE_READ_ONCE, is_pipe
+from nodestate.system.portable import CA_FOLDER
 
 __all__ = ["client_context"]
 

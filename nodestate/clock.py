@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator
 from typing import Final, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
-from nodestate.portable import sleepless_s
+from nodestate.system.portable import sleepless_s
 
 __all__ = ["SystemClock", "SystemIdSource"]
 

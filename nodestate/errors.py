@@ -6,7 +6,7 @@ A refusal by the state machine is not an exception but a value, `model.outcome.R
 import errno
 import os
 
-from nodestate.portable import windows_reason
+from nodestate.system.portable import windows_reason
 
 __all__ = [
     "ConfigError",

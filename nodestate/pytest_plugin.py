@@ -50,7 +50,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
         stack.callback(_running.pop, item)
         names = getattr(item, "fixturenames", ())
         if "_nodestate_environment" in names:
-            from nodestate import tool_environment  # noqa: PLC0415  see above
+            from nodestate.system import tool_environment  # noqa: PLC0415  see above
 
             stack.enter_context(tool_environment.bypassing_proxies())
             if any(one in names for one in _FIXTURES):
@@ -62,8 +62,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
 
 @pytest.fixture
 def _nodestate_environment() -> Iterator[None]:
-    from nodestate.portable import IS_WINDOWS, NEEDS_WSL  # noqa: PLC0415  see above
-    from nodestate.tool_environment import bypassing_proxies  # noqa: PLC0415  see above
+    from nodestate.system.portable import IS_WINDOWS, NEEDS_WSL  # noqa: PLC0415  see above
+    from nodestate.system.tool_environment import bypassing_proxies  # noqa: PLC0415  see above
 
     if IS_WINDOWS:
         pytest.fail(NEEDS_WSL, pytrace=False)
@@ -87,7 +87,7 @@ def _nodestate_clusters(request: "pytest.FixtureRequest") -> "Iterator[SharedClu
 def _for_one_test(
     request: "pytest.FixtureRequest", fixture: str
 ) -> "Iterator[Cluster]":
-    from nodestate.tool_environment import leading_to  # noqa: PLC0415  see above
+    from nodestate.system.tool_environment import leading_to  # noqa: PLC0415  see above
 
     clusters: SharedClusters = request.getfixturevalue("_nodestate_clusters")
     marker = request.node.get_closest_marker(MARKER)

@@ -16,8 +16,6 @@ import msgspec
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import environment_of, node_variables
 from nodestate.agents.host.launch import IN_A_CONTAINER, INHERITED, RawExecConfig
-from nodestate.hcl.syntax import Source
-from nodestate.hcl.variables import Inputs
 from nodestate.jobspec import blocks, file_blocks
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.docker_config import DockerConfig
@@ -25,6 +23,8 @@ from nodestate.jobspec.field_kinds import KINDS, Kinds
 from nodestate.jobspec.file_blocks import Field, Form, Schema
 from nodestate.jobspec.job_file import read_job_file
 from nodestate.jobspec.shown import shown_job
+from nodestate.languages.hcl.syntax import Source
+from nodestate.languages.hcl.variables import Inputs
 from nodestate.model.decoding import keys_of
 from nodestate.model.job import (
     Job,

@@ -15,20 +15,6 @@ from unittest import mock
 
 from structlog.testing import capture_logs
 
-from nodestate import metrics, server
-from nodestate.api.endpoints.metrics.gauges import (
-    CONDITIONS_DESCRIPTION,
-    CONDITIONS_GAUGE,
-    MISSING_GAUGES,
-    NODE_GAUGES,
-    PREFIX,
-    RULE_GAUGES,
-    SERVICE_GAUGES,
-    SERVICES_MAX,
-    describe_gauge,
-)
-from nodestate.api.openapi import describe
-from nodestate.api.routes import ROUTES
 from nodestate.cli.catalog import all_commands
 from nodestate.cli.flags import Flags
 from nodestate.cli.nomad_commands import ABSENT, ALIASES
@@ -42,10 +28,25 @@ from nodestate.config.settings import (
     environment_name,
 )
 from nodestate.config.sources import dev_config
+from nodestate.formats.secret import new_cluster_key
 from nodestate.local.processes import take_free_ports
-from nodestate.logs import LogFeed
 from nodestate.model.job import GroupSummary, JobStatus
-from nodestate.secret import new_cluster_key
+from nodestate.server import server
+from nodestate.server.api.endpoints.metrics.gauges import (
+    CONDITIONS_DESCRIPTION,
+    CONDITIONS_GAUGE,
+    MISSING_GAUGES,
+    NODE_GAUGES,
+    PREFIX,
+    RULE_GAUGES,
+    SERVICE_GAUGES,
+    SERVICES_MAX,
+    describe_gauge,
+)
+from nodestate.server.api.openapi import describe
+from nodestate.server.api.routes import ROUTES
+from nodestate.system import metrics
+from nodestate.system.logs import LogFeed
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REQUIRE_LEADER_HEADER
 from scripts.job_reference import job_page
 from scripts.pages import NOTE, row, table

@@ -19,14 +19,15 @@ from typing import Final
 
 import aiohttp
 
-from nodestate import server
+import nodestate
 from nodestate.agents.identities import FleetSpec, identities
-from nodestate.api.replies import send
 from nodestate.clock import SystemClock
 from nodestate.config.sources import dev_config
-from nodestate.logs import LogFeed
+from nodestate.server import server
+from nodestate.server.api.replies import send
+from nodestate.system.logs import LogFeed
 
-SOURCES: Final = str(Path(server.__file__).parent)
+SOURCES: Final = str(Path(nodestate.__file__).parent)
 IDLE_S: Final = 1.0
 JOB: Final = {
     "Job": {

@@ -17,7 +17,7 @@ with loading():
     import structlog
 
 from nodestate.agents.host.folders import unmount_secrets
-from nodestate.portable import MACOS_OPEN_FILES_MAX, allow_open_files
+from nodestate.system.portable import MACOS_OPEN_FILES_MAX, allow_open_files
 from tests.runner import fork_server
 
 pytest_plugins = [

@@ -15,8 +15,10 @@ import pytest
 import structlog
 
 from nodestate import __version__
+from nodestate.changes.event_buffer import EventBuffer, attribution_of
+from nodestate.changes.observers import Observers
+from nodestate.changes.watch import Watch
 from nodestate.errors import BehindError, NoLeaderError, RequestError
-from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine
 from nodestate.history.recorder import HISTORY_KEY
 from nodestate.interfaces import (
@@ -39,8 +41,6 @@ from nodestate.model.versions import (
     is_live,
     without_newer_fields,
 )
-from nodestate.observers import Observers
-from nodestate.watch import Watch
 from tests.build import new_state
 
 START_NS = 1_700_000_000_000_000_000

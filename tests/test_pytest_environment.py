@@ -6,15 +6,16 @@ from urllib.request import proxy_bypass_environment
 
 import pytest
 
-from nodestate import portable, pytest_plugin
+from nodestate import pytest_plugin
 from nodestate.client import SyncClient
+from nodestate.system import portable
+from nodestate.system.tool_environment import bypassing_proxies, leading_to
 from nodestate.testing import (
     given_faults,
     running_cluster,
     schedules,
     simulated_cluster,
 )
-from nodestate.tool_environment import bypassing_proxies, leading_to
 
 pytest_plugins = ["pytester"]
 

@@ -209,10 +209,10 @@ def test_the_number_of_imports_from_test_files_does_not_grow():
 @pytest.mark.parametrize(
     ("text", "count"),
     [
-        ("from tests.api.test_a import b, c\nfrom tests.test_d import e", 2),
-        ("    import tests.api.test_a", 1),
-        ("from tests.api import b, test_a as a", 1),
-        ("from tests.api import (\n    b,\n    test_a,\n)", 1),
+        ("from tests.server.api.test_a import b, c\nfrom tests.test_d import e", 2),
+        ("    import tests.server.api.test_a", 1),
+        ("from tests.server.api import b, test_a as a", 1),
+        ("from tests.server.api import (\n    b,\n    test_a,\n)", 1),
         ("from tests.build import latest_job\ndef test_a(): ...", 0),
         ("from aiohttp.test_utils import RawTestServer", 0),
     ],

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from nodestate.api.routes import ROUTES
-from nodestate.secret import new_cluster_key
+from nodestate.formats.secret import new_cluster_key
+from nodestate.server.api.routes import ROUTES
 from tests.build import node_body
 from tests.real_server import Answer, RealServer
 from tests.waiting import WORK_DEADLINE_S

@@ -23,11 +23,11 @@ from nodestate.model.versions import (
 )
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
-from tests.api.working import DRIVERS, ROOM
 from tests.build import group_body, job_body
 from tests.cli.conftest import run_command
 from tests.cluster.running import STEADY, kill_all
 from tests.releases import RELEASES, unpack_release
+from tests.server.api.working import DRIVERS, ROOM
 from tests.waiting import until
 
 HISTORY_NEWS = {"history begins anew", "history copied"}

@@ -46,7 +46,7 @@ from nodestate.local.ending import (
     ClusterError,
     interrupted_at_end,
 )
-from nodestate.portable import allow_open_files
+from nodestate.system.portable import allow_open_files
 
 PARTS: Final = {
     "loads": requests.measure_loads,

@@ -32,7 +32,7 @@ from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.steps import CLIENTS, has_placed, job
 from cluster.checkers.growth import memory_mib
 from nodestate.local.ending import ClusterError
-from nodestate.portable import allow_open_files
+from nodestate.system.portable import allow_open_files
 
 T = TypeVar("T")
 

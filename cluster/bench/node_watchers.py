@@ -61,8 +61,8 @@ from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.scheduling import memory_at_rest_mib
 from cluster.bench.writes import check_history
 from cluster.workload.fleet import make_node, node_id
-from nodestate.calls.changes import FLEET_NODES, WRITES_MAX
 from nodestate.local.ending import ClusterError
+from nodestate.server.calls.changes import FLEET_NODES, WRITES_MAX
 
 SMALL_FLEET_MAX: Final = 10_000
 """The largest fleet for Nomad, and for followers without a cursor. Whole lists of more nodes would

@@ -23,12 +23,12 @@ from cluster.checkers.verdicts import (
 )
 from cluster.history import History, Listing, find_gap
 from cluster.workload.followers import OF_ALLOCATIONS, describe
-from nodestate.api.shapes import encode, encode_node, encode_stub
 from nodestate.fsm.capacity import NO_USAGE, Usage
 from nodestate.fsm.state import State
 from nodestate.model.allocation import RUNNING
 from nodestate.model.event import Event, StateRestored
 from nodestate.model.node import ELIGIBLE, Node, NodeStatus
+from nodestate.server.api.shapes import encode, encode_node, encode_stub
 
 CACHED: Final = "a cache built from `since` equals the list, and never goes back"
 FILTERED: Final = "filtered watchers are shown what was so"

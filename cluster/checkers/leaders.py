@@ -8,7 +8,6 @@ import msgspec
 
 from cluster.checkers.raft import Judge
 from nodestate.interfaces import StateView
-from nodestate.leader.services import LeaderServices
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import (
     Answer,
@@ -20,6 +19,7 @@ from nodestate.model.outcome import (
     StartTimers,
     TimersAnswer,
 )
+from nodestate.server.leader.services import LeaderServices
 
 CAUGHT_UP: Final = "a leader catches up before it answers"
 ROUNDING_S: Final = 0.001

@@ -38,11 +38,11 @@ from nodestate.agents.host.recorder import Recorder
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.host.shutdown import ShutdownHold
 from nodestate.agents.host.task_runner import TaskRunner
-from nodestate.calls import lookups
 from nodestate.fsm import allocations, holds, shutdowns, waits
 from nodestate.model.command import ReleaseHold
 from nodestate.model.holds import SHUTDOWN
 from nodestate.planning import numbers, plan, reconcile, reconciled, standings
+from nodestate.server.calls import lookups
 
 SILENCE_S: Final = 60
 

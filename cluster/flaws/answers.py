@@ -11,10 +11,9 @@ from cluster.checkers.watches import CUT_OFF
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
 from cluster.simulation.consumers import EVENTS
 from cluster.simulation.travellers import OUTAGES, PAST
-from nodestate.api.call import HttpCall
-from nodestate.calls import waiting
+from nodestate.changes.event_buffer import EventBuffer
+from nodestate.changes.watch import Watch
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.event_buffer import EventBuffer
 from nodestate.fsm import machine, registry
 from nodestate.fsm.state import NODES
 from nodestate.history.outages import OutageSearch
@@ -24,7 +23,8 @@ from nodestate.model.outcome import Accepted
 from nodestate.replication.attempts import PendingProposals, Resolved
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica, StatusCache
-from nodestate.watch import Watch
+from nodestate.server.api.call import HttpCall
+from nodestate.server.calls import waiting
 
 
 @flaw(EXACTLY_ONCE, "all", 80)

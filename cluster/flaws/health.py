@@ -18,13 +18,13 @@ from cluster.checkers.node_rules import (
 )
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import AGENTS, HEALTH
-from nodestate.api.endpoints import conditions
 from nodestate.fsm import capacity, holds, node_rules, plans, registry, rule_cases
 from nodestate.fsm.state import State
-from nodestate.leader import node_rules as keeper
 from nodestate.model.command import DeleteNodeRule
 from nodestate.model.event import NodeChanged
 from nodestate.planning import occupancy, symptoms
+from nodestate.server.api.endpoints import conditions
+from nodestate.server.leader import node_rules as keeper
 
 
 @flaw(BUDGET, HEALTH, 0)

@@ -7,9 +7,9 @@ from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.variables import DECRYPTS
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import VARIABLES
-from nodestate.calls import keyring
-from nodestate.calls.keyring import Cipher, Keyring
+from nodestate.replication import keyring
 from nodestate.replication.administration import Administration
+from nodestate.replication.keyring import Cipher, Keyring
 from nodestate.replication.leader_calls import KEYRING
 from nodestate.replication.replica import Replica
 

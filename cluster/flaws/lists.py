@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from cluster.checkers.followers import CACHED, FILTERED, NO_MISS, ONLY_NEWS
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import FOLLOWERS
-from nodestate.api import cursors
-from nodestate.api.kept_filters import Matches
-from nodestate.api.list_changes import ListChanges
-from nodestate.calls.changes import ChangeLogs
+from nodestate.server.api import cursors
+from nodestate.server.api.kept_filters import Matches
+from nodestate.server.api.list_changes import ListChanges
+from nodestate.server.calls.changes import ChangeLogs
 
 
 @flaw(CACHED, FOLLOWERS)

@@ -13,11 +13,11 @@ from cluster.checkers.liveness import (
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import SILENCE
 from nodestate.agents.servers import View
-from nodestate.leader.contacts import Contacts, EarlierSuspicions
-from nodestate.leader.doubts import Doubts
-from nodestate.leader.periods import Periods
-from nodestate.leader.suspicion import Suspicion
 from nodestate.model.command import SERVER, MarkAllocations
+from nodestate.server.leader.contacts import Contacts, EarlierSuspicions
+from nodestate.server.leader.doubts import Doubts
+from nodestate.server.leader.periods import Periods
+from nodestate.server.leader.suspicion import Suspicion
 
 
 @flaw(HARMLESS, SILENCE, 0)

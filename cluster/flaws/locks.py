@@ -7,14 +7,14 @@ from msgspec.structs import replace
 from cluster.checkers.locks import FENCING, FREED, GUARDED, LOCK_KEPT, ONE_HOLDER
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import LOCKS
-from nodestate.api.call import HttpCall
-from nodestate.api.endpoints import variables as endpoints
 from nodestate.fsm import registry, restores, variables
 from nodestate.fsm.state import State
-from nodestate.leader import locks
-from nodestate.leader.locks import LockExpiry
 from nodestate.model.command import AcquireLock, ExpireLocks
 from nodestate.model.outcome import Refused
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.endpoints import variables as endpoints
+from nodestate.server.leader import locks
+from nodestate.server.leader.locks import LockExpiry
 
 
 @flaw(ONE_HOLDER, LOCKS, 0)

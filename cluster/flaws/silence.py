@@ -32,11 +32,11 @@ from nodestate.agents.host.templates import rendering
 from nodestate.fsm import liveness, nodes, returns, waits, withholding
 from nodestate.fsm.withholding import ReturnedNodes
 from nodestate.jobspec.blocks import Template
-from nodestate.leader import contacts
 from nodestate.model.node import NodeStatus
 from nodestate.planning import reconcile
 from nodestate.planning.doubts import Judgement
 from nodestate.planning.placement import NodeSelector
+from nodestate.server.leader import contacts
 
 
 @flaw(TAKEN_BACK, SILENCE, 0)

@@ -19,7 +19,6 @@ from cluster.checkers.settled import SETTLED
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
 from cluster.scenarios.generator import AGENTS, GAPS, WORK
 from cluster.simulation.jobs import BEATS, QUIET
-from nodestate.calls import agents
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm import (
@@ -34,13 +33,6 @@ from nodestate.fsm import (
 )
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
-from nodestate.leader.blocked import BlockedEvaluations
-from nodestate.leader.broker import EvaluationBroker
-from nodestate.leader.contacts import Contacts
-from nodestate.leader.drainer import Drainer
-from nodestate.leader.heartbeats import Heartbeats
-from nodestate.leader.periods import Periods
-from nodestate.leader.term import LeaderTerm
 from nodestate.model import deployment as deployment_records, start_first
 from nodestate.model.allocation import Health, present_health
 from nodestate.model.command import ApplyPlan, MissHeartbeats, SetDrain, SetEligibility
@@ -50,7 +42,15 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning import drains, reconcile
 from nodestate.planning.rollouts import Rollout
 from nodestate.replication.cluster_time import ClusterClock
-from nodestate.rpc import endpoints
+from nodestate.server.calls import agents
+from nodestate.server.leader.blocked import BlockedEvaluations
+from nodestate.server.leader.broker import EvaluationBroker
+from nodestate.server.leader.contacts import Contacts
+from nodestate.server.leader.drainer import Drainer
+from nodestate.server.leader.heartbeats import Heartbeats
+from nodestate.server.leader.periods import Periods
+from nodestate.server.leader.term import LeaderTerm
+from nodestate.server.rpc import endpoints
 
 
 @flaw(SOME_ORDER, "all", 100)

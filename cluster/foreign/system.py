@@ -13,8 +13,8 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from nodestate.errors import TextError
+from nodestate.formats.texts import text_of
 from nodestate.local.ending import ClusterError
-from nodestate.texts import text_of
 
 VERSION_S_MAX: Final = 60.0
 PORTS: Final = {"client": 7001, "peer": 7002, "peer_listen": 7003}

@@ -10,12 +10,13 @@ from cluster.inside.applying import ApplyDelay
 from cluster.inside.orders import APPLY_ORDER, FLAW_VARIABLE, ORDERS_VARIABLE, OrderFile
 from cluster.inside.power_loss import Shadow
 from cluster.inside.stand_ins import LabCalls, LabClock, LabNetwork, LabPath
-from nodestate import portable, server
 from nodestate.config.sources import load_config
 from nodestate.history.file import HistoryFile
 from nodestate.local.switches import with_switches
 from nodestate.raft.core import Engine
+from nodestate.server import server
 from nodestate.storage import directory, disk
+from nodestate.system import portable
 
 
 def run() -> int:

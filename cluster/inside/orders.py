@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from nodestate.portable import writing_whole
+from nodestate.system.portable import writing_whole
 
 FLAW_VARIABLE: Final = "LAB_FLAW"
 """The environment variable that names a rule to be switched off, see `cluster.flaws`."""

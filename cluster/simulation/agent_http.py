@@ -26,13 +26,13 @@ from cluster.simulation.sender import DirectCall, ask_blocking
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.workload.operations import Partition
 from nodestate.agents.links import HttpLink
-from nodestate.api.middleware import Middleware
-from nodestate.api.replies import StreamReply, UpgradeReply
 from nodestate.client.messages import Repeat, Reply, Request
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.transport import ONCE, Transport
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
+from nodestate.server.api.middleware import Middleware
+from nodestate.server.api.replies import StreamReply, UpgradeReply
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 
 RETRANSMIT_S: Final = 0.5

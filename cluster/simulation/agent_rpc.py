@@ -13,9 +13,9 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.rpc import RpcLink
 from nodestate.rpc.client import BUFFERED_BYTES_MAX, RpcClient
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
-from nodestate.rpc.router import Router
-from nodestate.rpc.server import RpcServer
-from nodestate.rpc.tunnels import Tunnels
+from nodestate.server.rpc.router import Router
+from nodestate.server.rpc.server import RpcServer
+from nodestate.server.rpc.tunnels import Tunnels
 from nodestate.wire.nodes import NodeWritten
 
 _HOST: Final = "127.0.0.1"

@@ -17,8 +17,8 @@ from cluster.simulation.stage import SimulatedStage
 from cluster.stage import LEADER
 from cluster.workload.agents import MS
 from cluster.workload.operations import Contend
-from nodestate.api.locks import ACQUIRE, RELEASE, RENEW
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
+from nodestate.server.api.locks import ACQUIRE, RELEASE, RENEW
 
 WRITE: Final = ""
 PATIENCE_S: Final = 0.6

@@ -13,11 +13,11 @@ from cluster.history import NEVER
 from cluster.simulation.sender import DirectCall
 from cluster.simulation.stage import SimulatedStage
 from cluster.workload.followers import WAITS_MS, Got
-from nodestate.api.endpoints.allocations import list_allocations
-from nodestate.api.endpoints.nodes import list_nodes
-from nodestate.calls import changes
-from nodestate.calls.changes import FIRST_INDEX, WRITES_MAX
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.server.api.endpoints.allocations import list_allocations
+from nodestate.server.api.endpoints.nodes import list_nodes
+from nodestate.server.calls import changes
+from nodestate.server.calls.changes import FIRST_INDEX, WRITES_MAX
 from nodestate.wire.problems import ProblemError
 
 LOOK_S: Final = 0.1

@@ -38,12 +38,6 @@ from cluster.workload.jobs import LOOK_S, Jobs, identity_of, job_of, job_with_ta
 from nodestate.agents.assignments import AssignedJob, Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink, Link
-from nodestate.api.endpoints import give_up
-from nodestate.calls import agents, services
-from nodestate.calls.caller import ask_leader
-from nodestate.calls.keyring import Cipher
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.waiting import wait_until_fresh
 from nodestate.client import Query
 from nodestate.errors import (
     NoLeaderError,
@@ -76,6 +70,12 @@ from nodestate.model.node_rule import (
 )
 from nodestate.model.outcome import CollectNow, IdempotencyKey, Refused
 from nodestate.model.service import ServiceInstance
+from nodestate.replication.keyring import Cipher
+from nodestate.server.api.endpoints import give_up
+from nodestate.server.calls import agents, services
+from nodestate.server.calls.caller import ask_leader
+from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.waiting import wait_until_fresh
 from nodestate.testing.simulated.stand_ins import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
 from nodestate.wire.problems import ProblemError

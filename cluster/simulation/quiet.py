@@ -5,8 +5,8 @@ from collections.abc import Callable
 from typing import Final
 
 from cluster.checkers.raft import MEMORY, Judge
-from nodestate.leader.guard import SERVICE_FAILED
 from nodestate.raft.core import ENTRIES_LOST
+from nodestate.server.leader.guard import SERVICE_FAILED
 
 
 class QuietLogger:

@@ -38,14 +38,7 @@ from cluster.simulation.servers import (
 )
 from cluster.workload.clients import Reply, Request
 from cluster.workload.variables import Answered, answer_of
-from nodestate.api.call import HttpCall, begin_read, contact_lines
-from nodestate.api.endpoints import variables
-from nodestate.api.replies import Reply as HttpReply
-from nodestate.api.request import IDEMPOTENCY_KEY
-from nodestate.api.routes import ROUTES
-from nodestate.calls import waiting
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.problems import problem_of
+from nodestate.changes.watch import record_key, table_key
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import NODES, State
 from nodestate.model import command as commands
@@ -61,9 +54,16 @@ from nodestate.model.node import (
     NodeStatus,
 )
 from nodestate.model.outcome import NOT_YET, Accepted, IdempotencyKey, RefusalCode
+from nodestate.server.api.call import HttpCall, begin_read, contact_lines
+from nodestate.server.api.endpoints import variables
+from nodestate.server.api.replies import Reply as HttpReply
+from nodestate.server.api.request import IDEMPOTENCY_KEY
+from nodestate.server.api.routes import ROUTES
+from nodestate.server.calls import waiting
+from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.problems import problem_of
 from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.loop import START_NS
-from nodestate.watch import record_key, table_key
 from nodestate.wire.problems import ProblemError
 
 T = TypeVar("T")

@@ -23,15 +23,13 @@ from cluster.inside.applying import ApplyDelay
 from cluster.simulation.aims import Aims, HeldProposer
 from cluster.simulation.quiet import QuietLogger, UnreadMetrics
 from cluster.stage import names_of
-from nodestate.api.call import HttpBackend
+from nodestate.changes.watch import Watch
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import NODES, State
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
 from nodestate.interfaces import Recovery
-from nodestate.leader.services import LeaderServices
-from nodestate.logs import LogFeed
 from nodestate.model.event import Event, NodeChanged
 from nodestate.model.node import NodeKey
 from nodestate.raft.core import Engine
@@ -41,10 +39,13 @@ from nodestate.replication.administration import Administration
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
+from nodestate.server.api.call import HttpBackend
+from nodestate.server.leader.services import LeaderServices
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry
 from nodestate.storage.snapshot_format import parse_name, snapshot_name
 from nodestate.storage.snapshots import DiskUpload, SnapshotInfo, SnapshotStore
+from nodestate.system.logs import LogFeed
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
 from nodestate.testing.simulated.network import SimulatedNetwork
@@ -54,7 +55,6 @@ from nodestate.testing.simulated.stand_ins import (
     SimulatedClock,
     SimulatedSpawner,
 )
-from nodestate.watch import Watch
 
 FIRST_PORT: Final = 4001
 FIRST_HTTP_PORT: Final = 5001

@@ -30,7 +30,6 @@ from cluster.stage import (
 )
 from cluster.workload.clients import Clients, is_set
 from cluster.workload.variables import VariableClients
-from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.config.settings import split_address
 from nodestate.errors import (
     CorruptRecordError,
@@ -42,6 +41,7 @@ from nodestate.errors import (
 from nodestate.interfaces import Connection, ServerAddress
 from nodestate.raft.messages import Message, SnapshotChunk
 from nodestate.raft.rules import quorum_size
+from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.testing.simulated.network import Hindrance
 
 KILL_CALLBACKS_MAX: Final = 40

@@ -65,8 +65,6 @@ from cluster.simulation.travellers import Traveller
 from cluster.stage import Engine
 from cluster.workload.clients import UNANSWERED, Request
 from cluster.workload.followers import following
-from nodestate.api.endpoints import agents as agent_routes
-from nodestate.calls import agents, changes
 from nodestate.errors import NodestateError
 from nodestate.fsm import machine
 from nodestate.fsm.snapshot import encode_pieces
@@ -76,7 +74,9 @@ from nodestate.model.encoding import encode_json
 from nodestate.raft import core, pysyncobj
 from nodestate.raft.entries import Body, Envelope
 from nodestate.replication import snapshot_transfer
-from nodestate.rpc import server as rpc_server
+from nodestate.server.api.endpoints import agents as agent_routes
+from nodestate.server.calls import agents, changes
+from nodestate.server.rpc import server as rpc_server
 from nodestate.testing.simulated import loop
 from nodestate.testing.simulated.stand_ins import SimulatedClock
 

@@ -1,6 +1,6 @@
 """Access control lists (ACLs): what a token may do, computed without I/O from policies and tokens.
 
-- `policies` turns a policy's text, in HCL 1 or JSON, into rules (`nodestate.hcl` parses it);
+- `policies` turns a policy's text, in HCL 1 or JSON, into rules (`nodestate.languages.hcl` parses it);
 - `permissions` resolves a secret to a token and merges its policies;
 - `tasks` signs and verifies the tokens of tasks, and `job_paths` says which variables are a task's;
 - `rules` validates policies, tokens and roles, and shapes them for answers;

@@ -33,6 +33,7 @@ from nodestate.acl.policies import (
 )
 from nodestate.acl.tasks import Claims, claims_of, is_task_token
 from nodestate.errors import RequestError
+from nodestate.formats.secret import Secret
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, State
 from nodestate.model.acl import (
     ANONYMOUS_TOKEN,
@@ -48,7 +49,6 @@ from nodestate.model.acl import (
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import ACL_TOKEN_NOT_FOUND, PERMISSION_DENIED
 from nodestate.model.text import Glob
-from nodestate.secret import Secret
 
 NAMES_KEPT_MAX: Final = 1024
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, NewType
 import msgspec
 
 from nodestate.errors import RequestError
-from nodestate.hcl.tree import Array, Body, Item, Value
+from nodestate.languages.hcl.tree import Array, Body, Item, Value
 
 Capability = NewType("Capability", str)
 
@@ -233,7 +233,7 @@ def parse_policy(rules: str, *, is_new: bool = False) -> Policy:
     """
     if rules == "":
         return NO_RULES
-    from nodestate.hcl.parser import parse_rules_text  # noqa: PLC0415  a large parser
+    from nodestate.languages.hcl.parser import parse_rules_text  # noqa: PLC0415  a large parser
 
     try:
         body = parse_rules_text(rules)

@@ -11,6 +11,7 @@ from typing_extensions import override
 from nodestate.acl.permissions import role_links
 from nodestate.acl.policies import Capability, Policy, Rule, parse_policy
 from nodestate.errors import RequestError
+from nodestate.formats.secret import Secret
 from nodestate.fsm.state import State
 from nodestate.model.acl import (
     ALL_JOBS,
@@ -31,7 +32,6 @@ from nodestate.model.text import (
     fault_list,
     format_duration,
 )
-from nodestate.secret import Secret
 
 # Validation, before a write is proposed
 

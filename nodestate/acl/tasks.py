@@ -21,12 +21,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nodestate.acl.job_paths import owner_of, paths_of_others, paths_of_task
+from nodestate.formats.secret import Secret
 from nodestate.fsm.admissions import TASK_KEY, admission_of, is_trusted
 from nodestate.fsm.state import State
 from nodestate.model.acl import ACLPolicy
 from nodestate.model.allocation import Allocation
 from nodestate.model.versions import ADMISSIONS_VERSION
-from nodestate.secret import Secret
 
 _OLD_FORM: Final = "task1"
 """The first part of a token of state version 5. A token has four parts: its form, the allocation's

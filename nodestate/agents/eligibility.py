@@ -13,7 +13,7 @@ from nodestate.wire.nodes import NodeWritten
 class LastEligibility:
     """Remembers whether the node must register as ineligible if the servers forget it.
 
-    The servers decide that, by the rule in `calls/forgotten.py`, and say so in their answers.
+    The servers decide that, by the rule in `server/calls/forgotten.py`, and say so in their answers.
     """
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ import msgspec
 from nodestate.cli.flags import Flags, HelpWantedError, UsageError
 from nodestate.cli.session import Command, CommandError, Session, command
 from nodestate.errors import NodestateError
-from nodestate.resolving import ResolvingLoop
+from nodestate.system.resolving import ResolvingLoop
 
 HIDDEN_COMMAND: Final = "__complete"
 ANSWER_S_MAX: Final = 1.0

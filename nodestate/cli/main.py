@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from nodestate import __version__, systemd
+from nodestate import __version__
 from nodestate.cli import completion
 from nodestate.cli.catalog import all_commands, find
 from nodestate.cli.flags import HelpWantedError, UsageError
@@ -30,7 +30,8 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import Console, open_streams, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.resolving import ResolvingLoop
+from nodestate.system import systemd
+from nodestate.system.resolving import ResolvingLoop
 
 __all__ = ["main"]
 

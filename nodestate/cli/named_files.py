@@ -16,7 +16,7 @@ from nodestate.cli.session import CommandError, Session
 from nodestate.cli.terminal import Console
 from nodestate.client import files
 from nodestate.local.ending import cleaning_up_at_end
-from nodestate.portable import sync_all
+from nodestate.system.portable import sync_all
 
 Write = Callable[[bytes], object]
 

@@ -26,6 +26,7 @@ from nodestate.cli.terminal import Console, point_in_time
 from nodestate.cli.times import FORMS, FORMS_AHEAD, is_local, parse_time
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, OutcomeUnknownError
+from nodestate.formats.texts import FILE_BYTES_MAX, decode_text, read_text, setting_in
 from nodestate.model.encoding import encode_json
 from nodestate.model.fields import without_empties
 from nodestate.model.text import (
@@ -34,7 +35,6 @@ from nodestate.model.text import (
     parse_duration_ns,
     quoted,
 )
-from nodestate.texts import FILE_BYTES_MAX, decode_text, read_text, setting_in
 
 if TYPE_CHECKING:
     from nodestate.client import Client, Query
@@ -233,7 +233,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
         This also sets `args.json`, so that the command treats a template like `-json`.
         """
-        from nodestate.templating import answers  # noqa: PLC0415  few commands need it
+        from nodestate.languages.templating import answers  # noqa: PLC0415  few commands need it
 
         if self.args.json:
             raise CommandError("Both json and template formatting are not allowed")
@@ -242,7 +242,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         self.args.json = True
 
     def _render(self, body: bytes, shape: str) -> None:
-        from nodestate.templating import answers  # noqa: PLC0415  as above
+        from nodestate.languages.templating import answers  # noqa: PLC0415  as above
 
         doing = _FORMATTING if self.only_reads else f"{_FORMATTING} after the write"
         with error_prefix(doing):

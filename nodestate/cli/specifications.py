@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from nodestate.cli.session import CommandError, Session, error_prefix
 from nodestate.cli.times import days_as_hours
 from nodestate.errors import RequestError, TextError
-from nodestate.hcl.tree import Array, Body, Item, Other
+from nodestate.formats.texts import decode_json
+from nodestate.languages.hcl.tree import Array, Body, Item, Other
 from nodestate.model.decoding import Keys, keys_of, respelled
 from nodestate.model.fields import fields_of, types_in
 from nodestate.model.text import excerpt, parse_duration_ns
-from nodestate.texts import decode_json
 
 T = TypeVar("T")
 Sent = dict[str, Any]
@@ -36,7 +36,7 @@ def read_specification(
     from_hcl: Callable[[Body], T],
 ) -> T:
     """Read a record from a file in JSON or HCL; the path `-` is standard input."""
-    from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text  # noqa: PLC0415  slow to import
+    from nodestate.languages.hcl.parser import TEXT_BYTES_MAX, parse_rules_text  # noqa: PLC0415  slow to import
 
     with error_prefix("Failed to read file"):
         text = session.read_text(path, bytes_max=TEXT_BYTES_MAX)

@@ -41,7 +41,7 @@ from nodestate.errors import (
     UnreachableError,
     system_reason,
 )
-from nodestate.portable import end_when_silent
+from nodestate.system.portable import end_when_silent
 from nodestate.wire.nodes import CLUSTER_HEADER, PROBE_HEADER
 
 DEFAULT_ADDRESS: Final = "http://127.0.0.1:4646"

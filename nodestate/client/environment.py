@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from nodestate.client.connections import DEFAULT_ADDRESS
 from nodestate.client_tls import client_context
+from nodestate.formats.texts import setting_in
 from nodestate.model.text import parse_bool
-from nodestate.texts import setting_in
-from nodestate.tool_environment import TEST_FOLDER_VARIABLE
+from nodestate.system.tool_environment import TEST_FOLDER_VARIABLE
 
 TEST_NODE_VARIABLE: Final = "NODESTATE_TEST_NODE_ID"
 """`nodestate test -self` sets it to the id of the node on which the tool under test runs."""

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from nodestate.errors import TextError
-from nodestate.portable import writing_whole
-from nodestate.texts import ascii_of, key_words
+from nodestate.formats.texts import ascii_of, key_words
+from nodestate.system.portable import writing_whole
 
 KEYRING_BYTES_MAX: Final = 1 << 20
 NO_KEYS: Final = b"# This cluster has no keys yet.\n"

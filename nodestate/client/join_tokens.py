@@ -8,8 +8,8 @@ from nodestate.client.messages import path_of
 from nodestate.client.reads import NOW, Query, Reading
 from nodestate.client.times import duration_text
 from nodestate.client.transport import Part
+from nodestate.formats.secret import Secret
 from nodestate.model.acl import secret_digest
-from nodestate.secret import Secret
 from nodestate.wire.join_tokens import (
     AuthorityShown,
     JoinText,

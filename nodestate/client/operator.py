@@ -15,10 +15,10 @@ from nodestate.client.reads import NOW, Query, Reading, nonempty_strings
 from nodestate.client.times import duration_text
 from nodestate.client.transport import Part
 from nodestate.errors import ResponseError
-from nodestate.metrics import ServerMetrics
+from nodestate.formats.texts import PIPE_READ_ONCE, is_pipe
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import NodePool, Record
-from nodestate.texts import PIPE_READ_ONCE, is_pipe
+from nodestate.system.metrics import ServerMetrics
 from nodestate.wire.doctor import Diagnosis
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.operator import (

@@ -51,8 +51,8 @@ from nodestate.client.work import (
     ScalingPolicies,
 )
 from nodestate.model.node import Node
-from nodestate.portable import wait_interruptibly
-from nodestate.resolving import ResolvingLoop
+from nodestate.system.portable import wait_interruptibly
+from nodestate.system.resolving import ResolvingLoop
 
 # An event loop in a background thread
 

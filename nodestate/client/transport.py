@@ -42,7 +42,7 @@ from nodestate.errors import (
     is_temporary,
 )
 from nodestate.model.encoding import encode_json
-from nodestate.portable import REFUSAL_S_MAX
+from nodestate.system.portable import REFUSAL_S_MAX
 from nodestate.wire.history import AT_INDEX_HEADER
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER

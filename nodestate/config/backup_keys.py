@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from nodestate.config.settings import ServerConfig
-from nodestate.sealing import is_public_key
-from nodestate.texts import FILE_BYTES_MAX, ascii_of
+from nodestate.formats.sealing import is_public_key
+from nodestate.formats.texts import FILE_BYTES_MAX, ascii_of
 
 BACKUP_PUBLIC_KEY: Final = "backup.pub"
 NO_PUBLIC_KEY: Final = (

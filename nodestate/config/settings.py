@@ -13,8 +13,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from nodestate.sealing import PRIVATE_PREFIX
-from nodestate.secret import Secret
+from nodestate.formats.sealing import PRIVATE_PREFIX
+from nodestate.formats.secret import Secret
 
 ENVIRONMENT_PREFIX: Final = "NODESTATE_"
 SECRET_SETTINGS: Final = frozenset({"cluster_keys"})

@@ -49,9 +49,9 @@ from nodestate.config.settings import (
     words_of,
 )
 from nodestate.errors import ConfigError, TextError
-from nodestate.sealing import is_public_key
-from nodestate.secret import Secret, parse_cluster_keys
-from nodestate.texts import read_text
+from nodestate.formats.sealing import is_public_key
+from nodestate.formats.secret import Secret, parse_cluster_keys
+from nodestate.formats.texts import read_text
 
 # Settings that must fit together.
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from nodestate.errors import TextError
-from nodestate.texts import read_text
+from nodestate.formats.texts import read_text
 
 PRIVATE_PREFIX: Final = "AGE-SECRET-KEY-"
 _PRIVATE_KEY: Final = re.compile(rf"^\s*({PRIVATE_PREFIX}\S*)", re.MULTILINE)

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
+from nodestate.formats.secret import Secret
 from nodestate.fsm.registry import Decision, decides, evolves
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, BOOTSTRAP_KEY, State
 from nodestate.model.acl import (
@@ -73,7 +74,6 @@ from nodestate.model.versions import (
     PERMITS_VERSION,
     TASK_TOKENS_VERSION,
 )
-from nodestate.secret import Secret
 
 _SECRET_IN_USE: Final = Refused(RefusalCode.CONFLICT, ACL_SECRET_IN_USE)
 

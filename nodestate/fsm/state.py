@@ -5,6 +5,7 @@ from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple, Protocol
 
 from nodestate.errors import SnapshotError
+from nodestate.formats.secret import Secret
 from nodestate.fsm.buckets import Bucket, Headcount, InBuckets
 from nodestate.fsm.budgets import ForBudgets
 from nodestate.fsm.capacity import NO_USAGE, Usage
@@ -81,7 +82,6 @@ from nodestate.model.versions import (
     LIVENESS_VERSION,
     RESTORED_ORDER_VERSION,
 )
-from nodestate.secret import Secret
 
 REMOVED_ALLOCATIONS: Final = "removed_allocations"
 """The index of the last removal of an allocation, kept beside the tables' indexes."""

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from nodestate.formats.texts import common_length
 from nodestate.model.allocation import (
     FAILED,
     PENDING,
@@ -25,7 +26,6 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.node import Condition, Node, NodeEvent
 from nodestate.model.secrets import holds_secrets
 from nodestate.model.text import NO_TIME
-from nodestate.texts import common_length
 from nodestate.wire.history import FieldChange
 
 FIELDS_MAX: Final = 64

@@ -47,7 +47,7 @@ from nodestate.errors import (
 )
 from nodestate.history.chunks import Indexed, Packed, Span
 from nodestate.model.encoding import MSGPACK
-from nodestate.portable import started_pool, sync_all
+from nodestate.system.portable import started_pool, sync_all
 
 T = TypeVar("T")
 

@@ -26,8 +26,8 @@ from nodestate.history.chunks import Entry
 from nodestate.history.reading import NodeChange, Timeline
 from nodestate.model.command import MissExternalHeartbeats, MissHeartbeats
 from nodestate.model.node import INELIGIBLE, Node, NodeKey
+from nodestate.model.steps import ordered
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.planning.steps import ordered
 from nodestate.wire.history import Outage, OutageList
 
 OUTAGES_MAX: Final = 200_000

@@ -18,6 +18,8 @@ from zlib import crc32
 
 from structlog.typing import FilteringBoundLogger
 
+from nodestate.changes.event_buffer import Attribution
+from nodestate.changes.watch import WatchKey
 from nodestate.clock import Clock, Pace, Wakeup, give_way, in_slices, wait_or_set
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
@@ -27,7 +29,6 @@ from nodestate.errors import (
     DisplacedHistoryError,
     HistoryError,
 )
-from nodestate.event_buffer import Attribution
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Change
 from nodestate.history.chunks import Batch, Entry, Indexed, Packed, Span, Stored
@@ -43,7 +44,6 @@ from nodestate.model.command import (
     FinishRestore,
 )
 from nodestate.model.text import NANOSECONDS
-from nodestate.watch import WatchKey
 
 HISTORY_KEY: Final[WatchKey] = ("history",)
 """The watch key that is touched whenever entries were applied."""

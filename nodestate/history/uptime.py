@@ -10,7 +10,7 @@ from nodestate.clock import Clock, Pace, in_slices
 from nodestate.fsm.outage_causes import TTL
 from nodestate.history.outages import OutageSearch, SearchedNode
 from nodestate.model.node import NodeStatus
-from nodestate.planning.steps import ordered
+from nodestate.model.steps import ordered
 from nodestate.wire.history import NodeUptime, Outage, OutageList, OutageSummary
 
 _STEPS_IN_PERCENT: Final = 1000

@@ -18,13 +18,13 @@ from collections.abc import Collection, Mapping, Sequence
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from nodestate.calls.external_nodes import is_address
 from nodestate.errors import TextError
 from nodestate.inventory.exports import Entry, value_of
 from nodestate.inventory.machines import ADDRESS, NAME, Machine, MachineList, some_of
 from nodestate.inventory.sheets import check_size
 from nodestate.model.decoding import value_at
 from nodestate.model.text import quoted
+from nodestate.wire.external_nodes import is_address
 
 GROUPS: Final = "Meta.groups"
 ROLE: Final = "Meta.role"

@@ -12,13 +12,6 @@ from typing import Any, Final, Self
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.calls.external_nodes import (
-    DEFAULT_DATACENTER,
-    check_external,
-    hardware_of,
-    ttl_ns_of,
-)
-from nodestate.calls.sent_nodes import read_node, read_ordinary_node
 from nodestate.errors import RequestError
 from nodestate.inventory.exports import SHEET_FIELDS, Entry, ttl_text
 from nodestate.inventory.headings import looks_secret
@@ -38,7 +31,14 @@ from nodestate.model.node import (
 )
 from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.text import quoted
+from nodestate.wire.external_nodes import (
+    DEFAULT_DATACENTER,
+    check_external,
+    hardware_of,
+    ttl_ns_of,
+)
 from nodestate.wire.nodes import APPLIED_KEYS, NodeSent
+from nodestate.wire.sent_nodes import read_node, read_ordinary_node
 
 Fields = Mapping[str, str]
 """A node as a flat map from field to text, without the fields that are unset or have their

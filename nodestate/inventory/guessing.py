@@ -14,7 +14,6 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from nodestate.calls.external_nodes import is_address
 from nodestate.inventory.cells import NO_ADDRESS, trimmed
 from nodestate.inventory.headings import (
     KNOWN,
@@ -27,6 +26,7 @@ from nodestate.inventory.headings import (
 )
 from nodestate.inventory.machines import ADDRESS
 from nodestate.inventory.sheets import Row
+from nodestate.wire.external_nodes import is_address
 
 SAMPLE_ROWS_MAX: Final = 1000
 """The guess uses at most this many rows from the top of the table."""

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
-from nodestate.calls.external_nodes import is_address
 from nodestate.inventory.guessing import SAMPLE_ROWS_MAX
 from nodestate.inventory.headings import is_ip
 from nodestate.inventory.machines import MachineList, some_of
+from nodestate.wire.external_nodes import is_address
 
 _WORDS_MAX: Final = 8
 """The maximum number of words that are split off a line, to see whether this is a hosts file."""

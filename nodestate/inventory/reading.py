@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.calls.external_nodes import is_address
 from nodestate.errors import TextError
+from nodestate.formats.texts import parse_json, text_of
 from nodestate.inventory import ansible
 from nodestate.inventory.guessing import Guess
 from nodestate.inventory.headings import (
@@ -41,7 +41,7 @@ from nodestate.inventory.sheets import (
 from nodestate.inventory.tables import read_guessed, read_table
 from nodestate.model.decoding import value_at
 from nodestate.model.text import quoted
-from nodestate.texts import parse_json, text_of
+from nodestate.wire.external_nodes import is_address
 
 _ZIP: Final = b"PK\x03\x04"
 _OLD_OFFICE: Final = b"\xd0\xcf\x11\xe0"

@@ -5,7 +5,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from nodestate.calls.external_nodes import is_address
 from nodestate.errors import TextError
 from nodestate.inventory.cells import (
     ADDRESS_HEADING,
@@ -35,6 +34,7 @@ from nodestate.inventory.headings import (
 from nodestate.inventory.machines import ADDRESS, NAME, Machine, MachineList, some_of
 from nodestate.inventory.sheets import Row, check_size, without_empty
 from nodestate.model.text import quoted
+from nodestate.wire.external_nodes import is_address
 
 _INI_OR_YAML: Final = re.compile(
     r"\[[\w:.-]+\](\s+[#;].*)?|(\S+\s+)?\w+ ?=.*|[a-z_]+:|- .*"

@@ -4,7 +4,7 @@ import posixpath
 from collections.abc import Iterator
 from typing import Final
 
-from nodestate.cron import find_zone, spec_fault
+from nodestate.languages.cron import find_zone, spec_fault
 from nodestate.model.batch import (
     CRON,
     PAYLOAD_FORBIDDEN,

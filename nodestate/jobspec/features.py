@@ -28,8 +28,8 @@ from nodestate.jobspec.docker_config import (
 from nodestate.jobspec.drivers import traits_of
 from nodestate.jobspec.sources import SourceError, UnsupportedSourceError, read_source
 from nodestate.jobspec.template_functions import FIRST_FUNCTIONS, functions_called
+from nodestate.languages.templating import FUNCTIONS
 from nodestate.model.job import Job, Task, TaskGroup
-from nodestate.templating import FUNCTIONS
 
 FEATURES: Final = "nodestate.features"
 """The node attribute that lists an agent's features, sorted and separated by commas."""

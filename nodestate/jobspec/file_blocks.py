@@ -11,7 +11,8 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from nodestate.hcl.values import (
+from nodestate.jobspec import blocks
+from nodestate.languages.hcl.values import (
     UnsuitableError,
     Value,
     as_bool,
@@ -21,7 +22,6 @@ from nodestate.hcl.values import (
     as_strings,
     as_whole,
 )
-from nodestate.jobspec import blocks
 from nodestate.model.fields import fields_of, types_in
 from nodestate.model.node import Record
 from nodestate.model.text import parse_duration_ns

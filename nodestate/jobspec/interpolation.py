@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from nodestate.hcl.task_config import ConfigEvaluator
+    from nodestate.languages.hcl.task_config import ConfigEvaluator
 
 FILLED_CHARACTERS_MAX: Final = 8 << 20
 """A `Filler` stops once it has filled in this many characters, which is more than a process can be
@@ -80,7 +80,7 @@ class _Config:
     @cached_property
     def _evaluator(self) -> "ConfigEvaluator":
         # The grammar takes 0.2 s to load, and most configs have only names.
-        from nodestate.hcl.task_config import ConfigEvaluator  # noqa: PLC0415
+        from nodestate.languages.hcl.task_config import ConfigEvaluator  # noqa: PLC0415
 
         return ConfigEvaluator(self._variables, self._environment)
 

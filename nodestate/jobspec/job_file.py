@@ -4,7 +4,10 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from nodestate.hcl.evaluator import (
+from nodestate.jobspec import file_blocks
+from nodestate.jobspec.file_blocks import Field, Form, Schema, read_pairs
+from nodestate.jobspec.later_fields import SECRETS_MAX
+from nodestate.languages.hcl.evaluator import (
     Evaluator,
     Expanded,
     Names,
@@ -12,14 +15,19 @@ from nodestate.hcl.evaluator import (
     check_names,
     unexpected,
 )
-from nodestate.hcl.functions import FUNCTIONS, Function
-from nodestate.hcl.grammar import parse_body
-from nodestate.hcl.syntax import Argument, Block, Body, HclError, ObjectOf, Source, Span
-from nodestate.hcl.values import Budget, Value, as_json, as_map, as_string
-from nodestate.hcl.variables import DECLARATIONS, Inputs, declare
-from nodestate.jobspec import file_blocks
-from nodestate.jobspec.file_blocks import Field, Form, Schema, read_pairs
-from nodestate.jobspec.later_fields import SECRETS_MAX
+from nodestate.languages.hcl.functions import FUNCTIONS, Function
+from nodestate.languages.hcl.grammar import parse_body
+from nodestate.languages.hcl.syntax import (
+    Argument,
+    Block,
+    Body,
+    HclError,
+    ObjectOf,
+    Source,
+    Span,
+)
+from nodestate.languages.hcl.values import Budget, Value, as_json, as_map, as_string
+from nodestate.languages.hcl.variables import DECLARATIONS, Inputs, declare
 from nodestate.model.text import excerpt
 
 Json = dict[str, Any]

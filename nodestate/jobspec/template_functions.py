@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final
 
 from nodestate.jobspec.blocks import JobBlocks, Template
-from nodestate.templating import TemplateError, parse
+from nodestate.languages.templating import TemplateError, parse
 
 PARSED_CHARACTERS_MAX: Final = 64 << 10
 """The maximum number of characters that are parsed over all templates of one job: parsing blocks

@@ -8,7 +8,7 @@ from nodestate.clock import SystemIdSource
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.local.cluster import LocalCluster
 from nodestate.local.ending import ClusterError
-from nodestate.portable import writing_whole
+from nodestate.system.portable import writing_whole
 
 
 def write_token(cluster: LocalCluster) -> None:

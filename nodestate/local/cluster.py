@@ -25,6 +25,7 @@ import psutil
 
 from nodestate.clock import SystemClock
 from nodestate.errors import TextError
+from nodestate.formats.texts import read_text
 from nodestate.local import switches
 from nodestate.local.ending import ClusterError, ignoring_closed_output
 from nodestate.local.probe import (
@@ -53,8 +54,7 @@ from nodestate.local.processes import (
 )
 from nodestate.local.stopping import is_saving, wait_for_stop
 from nodestate.local.switches import LOCK_NAME
-from nodestate.portable import writing_whole
-from nodestate.texts import read_text
+from nodestate.system.portable import writing_whole
 
 LEADER: Final = "leader"
 FOLLOWER: Final = "follower"

@@ -26,8 +26,8 @@ import psutil
 
 from nodestate.clock import Clock, SystemClock
 from nodestate.config.settings import split_address
-from nodestate.portable import sleepless_s
-from nodestate.texts import read_text
+from nodestate.formats.texts import read_text
+from nodestate.system.portable import sleepless_s
 
 STOP_S: Final = 10.0
 EXIT_POLL_S: Final = 0.01

@@ -12,14 +12,14 @@ from pathlib import Path
 from nodestate.agents.adoption import adopted_fleet
 from nodestate.agents.fleet import AgentFleet
 from nodestate.errors import NodestateError, TextError
+from nodestate.formats.secret import Secret
+from nodestate.formats.texts import read_text
 from nodestate.local.cluster import SECRET_NAME, LocalCluster
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import Welcome
 from nodestate.local.probe import until_all_vote
 from nodestate.local.simulated import running_fleet
-from nodestate.portable import writing_whole
-from nodestate.secret import Secret
-from nodestate.texts import read_text
+from nodestate.system.portable import writing_whole
 
 
 def is_rehearsal(directory: Path) -> bool:

@@ -21,7 +21,7 @@ from nodestate.errors import NodestateError
 from nodestate.local.cluster import LocalCluster, put_json, wait_until
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import WATCH_S, Welcome
-from nodestate.portable import allow_open_files
+from nodestate.system.portable import allow_open_files
 
 FILES_SPARE: Final = 256
 ANSWER_S_MAX: Final = 3 * SETTLED_S_MAX

@@ -19,7 +19,7 @@ from nodestate.interfaces import Connection, ConnectionHandler, Listener, Networ
 
 if TYPE_CHECKING:
     from nodestate.planning.randomness import SeededRandom
-    from nodestate.server import Parts
+    from nodestate.server.server import Parts
 
 T = TypeVar("T")
 

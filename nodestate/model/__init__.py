@@ -4,7 +4,7 @@ A record is a frozen struct with snake_case fields; `text.nomad_name` gives each
 name in Nomad's JSON. Records are `gc=False`: they have no cycles, and a garbage collector
 that walks a hundred thousand of them stalls the event loop.
 
-`decoding` reads JSON into records.
+`decoding` reads JSON into records, and `steps` cuts long work on many records into steps.
 
 Nothing here knows the state, or how records are stored and sent.
 

@@ -1,6 +1,6 @@
 """Why new work avoids a node that is eligible.
 
-The web page repeats these rules, in `web/live/fleet.js`.
+The web page repeats these rules, in `server/web/live/fleet.js`.
 """
 
 from nodestate.model.conditions import (

@@ -9,6 +9,7 @@ from typing import Annotated, ClassVar, Literal
 import msgspec
 from typing_extensions import override
 
+from nodestate.formats.secret import Secret
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, OneTimeToken
 from nodestate.model.allocation import DesiredTransition, ReportedAllocation
 from nodestate.model.batch import LaunchCursor
@@ -57,7 +58,6 @@ from nodestate.model.versions import (
     Since,
     version_of_fields,
 )
-from nodestate.secret import Secret
 
 ANONYMOUS = "anonymous"
 AGENT_PREFIX = "client:"

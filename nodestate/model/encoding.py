@@ -8,6 +8,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from nodestate.formats.secret import Secret
 from nodestate.model.text import (
     NANOSECONDS,
     LocalTimestamp,
@@ -15,7 +16,6 @@ from nodestate.model.text import (
     format_rfc3339,
     parse_rfc3339,
 )
-from nodestate.secret import Secret
 
 T = TypeVar("T")
 

@@ -9,6 +9,7 @@ from typing import ClassVar
 import msgspec
 from typing_extensions import override
 
+from nodestate.formats.secret import Secret
 from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken, OneTimeToken
 from nodestate.model.admission import Admission
 from nodestate.model.allocation import Allocation
@@ -40,7 +41,6 @@ from nodestate.model.service import ServiceInstance, ServiceReport
 from nodestate.model.settings import Setting
 from nodestate.model.silence import Silence
 from nodestate.model.variable import Lease, RootKey, Variable, variable_text
-from nodestate.secret import Secret
 
 
 class _Event(msgspec.Struct, frozen=True, gc=False):

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final, NewType
 
 import msgspec
 
+from nodestate.formats.secret import Secret
 from nodestate.model.batch import (
     DISPATCH_INFIX,
     PERIODIC_INFIX,
@@ -20,7 +21,6 @@ from nodestate.model.batch import (
 from nodestate.model.node import ALL_POOLS, NetworkResource, Node, Record
 from nodestate.model.text import Glob
 from nodestate.model.versions import Since
-from nodestate.secret import Secret
 
 JobKey = NewType("JobKey", tuple[str, str])
 """Namespace and id."""

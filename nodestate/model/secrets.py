@@ -4,8 +4,8 @@ from typing import Annotated, Any, Final
 
 from msgspec.structs import FieldInfo
 
+from nodestate.formats.secret import Secret
 from nodestate.model.fields import Rewriter, fields_of, records_in, types_in
-from nodestate.secret import Secret
 
 SecretBytes = Annotated[bytes, Secret]
 """Bytes that are hidden like a `Secret`: a secret's digest, or data that may contain secrets."""

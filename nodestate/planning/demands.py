@@ -14,9 +14,9 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
 from nodestate.model.node import NodeKey
+from nodestate.model.steps import Steps
 from nodestate.planning.placement import is_kept_waiting
 from nodestate.planning.ranking import MISSING_CONSUL, Needs
-from nodestate.planning.steps import Steps
 
 GROUPS_MAX: Final = 8
 """The maximum number of failed groups in a demand. A job with more gets no demand, because

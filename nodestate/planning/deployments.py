@@ -19,11 +19,11 @@ from nodestate.model.allocation import COMPLETE, FAILED, LOST, Allocation
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import NodeKey
+from nodestate.model.steps import Steps, mapped, ordered
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import UNGUARDED, Guard, of_job
 from nodestate.planning.moves import groups_without_room
 from nodestate.planning.reconciled import BY_CREATION, in_order
-from nodestate.planning.steps import Steps, mapped, ordered
 
 
 class DueDeployments(NamedTuple):

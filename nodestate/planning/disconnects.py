@@ -24,7 +24,7 @@ from nodestate.model.job import (
     TaskGroup,
 )
 from nodestate.model.node import Node, NodeStatus
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped
 
 
 class Absence(Enum):

@@ -1,7 +1,7 @@
 """Decides whether a node that missed its heartbeat is down, or whether the network is in doubt.
 
 Two reasons raise a doubt: most nodes fell silent together, which is called a cut, or the node
-has not been heard since an outage of all servers. `leader/contacts.py` keeps the facts that
+has not been heard since an outage of all servers. `server/leader/contacts.py` keeps the facts that
 `judge` is given. All times are seconds on one clock of the leader.
 """
 

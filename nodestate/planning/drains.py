@@ -36,11 +36,11 @@ from nodestate.model.command import (
 )
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, ordered
 from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
 from nodestate.planning.moves import Lack, Missing, awaited_copies, groups_without_room
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.reconciled import BY_CREATION, in_order
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, ordered
 
 T = TypeVar("T")
 

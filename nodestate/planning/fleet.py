@@ -17,10 +17,10 @@ from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.job import Job
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
+from nodestate.model.steps import RUN_RECORDS, STEP_RECORDS, Steps, filtered
 from nodestate.planning.guard import UNGUARDED, Guard, of_node
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.ranking import Conditions, NodeCheck, Reasons, SpreadValues
-from nodestate.planning.steps import RUN_RECORDS, STEP_RECORDS, Steps, filtered
 
 L = TypeVar("L", bound=Hashable)
 T = TypeVar("T")

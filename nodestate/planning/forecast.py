@@ -17,13 +17,13 @@ from nodestate.model.deployment import (
 )
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import Job, TaskGroup, UpdateStrategy
+from nodestate.model.steps import Steps
 from nodestate.model.text import format_duration
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.plan import ComputedPlan, SchedulingAttempt, compute_plan
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.reconciled import Changes
 from nodestate.planning.roster import Roster
-from nodestate.planning.steps import Steps
 
 
 def dry_run(

@@ -29,10 +29,10 @@ from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import NAME_LENGTH_MAX, Job, JobKey
 from nodestate.model.node import Node, NodeKey
+from nodestate.model.steps import Steps
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.disks import leads_to_awaited_disk
 from nodestate.planning.guard import UNGUARDED, Guard, of_job
-from nodestate.planning.steps import Steps
 
 _HOUR_NS: Final = 3_600 * NANOSECONDS
 RECORDS_PER_COMMAND_MAX: Final = 512

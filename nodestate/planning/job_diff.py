@@ -23,8 +23,8 @@ from nodestate.model.job_diff import (
     TaskDiff,
 )
 from nodestate.model.node import Record
+from nodestate.model.steps import Steps
 from nodestate.planning.reconciled import Changes
-from nodestate.planning.steps import Steps
 from nodestate.planning.updates import is_destructive, is_same
 
 FORCES_CREATE: Final = "forces create"

@@ -2,11 +2,17 @@
 
 from typing import Final, NamedTuple
 
-from nodestate.cron import YEARS, find_zone, next_launch_s, spec_fault, utc_offset_s
+from nodestate.languages.cron import (
+    YEARS,
+    find_zone,
+    next_launch_s,
+    spec_fault,
+    utc_offset_s,
+)
 from nodestate.model.job import Job
 from nodestate.model.set_aside import SET_ASIDE, reasons_in
+from nodestate.model.steps import Steps
 from nodestate.model.text import NANOSECONDS, NO_TIME, LocalTimestamp, Timestamp
-from nodestate.planning.steps import Steps
 
 LAUNCHER: Final = "launcher"
 """The name of the leader's service that launches periodic jobs."""

@@ -33,8 +33,8 @@ from nodestate.model.allocation import (
 from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.job import DEFAULT_UPDATE, Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NodeKey
+from nodestate.model.steps import Steps, filtered, mapped
 from nodestate.planning.reconciled import BY_CREATION, in_order, supersedes
-from nodestate.planning.steps import Steps, filtered, mapped
 
 
 class Lack(StrEnum):

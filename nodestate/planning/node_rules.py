@@ -40,9 +40,9 @@ from nodestate.model.node_rule import (
     case_key,
 )
 from nodestate.model.outcome import Refused
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import UNGUARDED, Guard, Subject
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 
 LOOKING_FOR_ROOM: Final = "looking for room for its work"
 DOWN_S_MAX: Final = 3600

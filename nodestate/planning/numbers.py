@@ -17,13 +17,13 @@ from nodestate.model.allocation import (
     Allocation,
 )
 from nodestate.model.job import Job, JobType, TaskGroup
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.reconciled import (
     ReconcilerInput,
     VersionComparer,
     by_number,
 )
 from nodestate.planning.standings import Classified
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 
 
 def is_leaving(view: WorkView, one: Allocation) -> bool:

@@ -48,6 +48,7 @@ from nodestate.model.conditions import PASSING_REASONS
 from nodestate.model.job import Job, JobType, TaskGroup
 from nodestate.model.node import CpuResources, Node, NodeKey
 from nodestate.model.settings import SPREAD
+from nodestate.model.steps import Steps
 from nodestate.planning.devices import Grant
 from nodestate.planning.fleet import Cohort, Findings, FleetCache, Ready, is_open
 from nodestate.planning.guard import of_node
@@ -70,7 +71,6 @@ from nodestate.planning.ranking import (
     spares_running,
 )
 from nodestate.planning.sampling import Sampler
-from nodestate.planning.steps import Steps
 
 SCORE_ALL_NODES_MAX: Final = 100
 """The maximum number of ready nodes for which a search scores every node. With more nodes, it

@@ -33,6 +33,7 @@ from nodestate.model.evaluation import (
 )
 from nodestate.model.job import Job, TaskGroup, version_key
 from nodestate.model.node import LegacyResources, NodeKey
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped
 from nodestate.model.text import Timestamp
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.placement import Choice, NodeSelector, Selected, is_kept_waiting
@@ -52,7 +53,6 @@ from nodestate.planning.reconciled import (
 from nodestate.planning.rescheduling import events_of, tracker_after
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
 from nodestate.planning.roster import Roster, basis_of
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
 from nodestate.planning.system_reconcile import reconcile_system
 from nodestate.planning.system_rollouts import SystemRollout
 

@@ -46,6 +46,7 @@ from nodestate.model.evaluation import EVAL_CANCELED, EVAL_PENDING, Evaluation
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.model.outcome import Accepted
+from nodestate.model.steps import Steps, mapped, ordered
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.planning.deployments import plan_deployments
@@ -62,7 +63,6 @@ from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.reconciled import BY_CREATION
 from nodestate.planning.roster import Rosters
 from nodestate.planning.scheduling import Scheduling
-from nodestate.planning.steps import Steps, mapped, ordered
 
 ENTRY_RECORDS_MAX: Final = 64
 """The maximum number of placements, marks, reports or cancellations that a simulated drain applies

@@ -19,6 +19,7 @@ from nodestate.model.allocation import (
     StopReason,
 )
 from nodestate.model.job import Job, TaskGroup
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.disconnects import reconnect_losers
 from nodestate.planning.numbers import Places
 from nodestate.planning.reconciled import (
@@ -42,7 +43,6 @@ from nodestate.planning.standings import (
     classify,
     find_unreplaced,
 )
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 
 
 def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:

@@ -34,8 +34,8 @@ from nodestate.model.job import Job, JobType, JobVersionKey, TaskGroup
 from nodestate.model.node import NodeKey
 from nodestate.model.order import CREATED
 from nodestate.model.start_first import is_exclusive, starts_first
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.disconnects import Absence, absence_of
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.updates import is_destructive
 
 WINDOW_NS: Final = 5_000_000_000

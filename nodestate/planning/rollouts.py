@@ -55,6 +55,7 @@ from nodestate.model.job import (
     UpdateStrategy,
     version_key,
 )
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.reconcile import reconcile_generic
 from nodestate.planning.reconciled import (
     BY_CREATION,
@@ -68,7 +69,6 @@ from nodestate.planning.reconciled import (
     stop,
     stop_all,
 )
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 
 
 def needs_rollout(state: State, job: Job, inputs: ReconcilerInput) -> Steps[bool]:

@@ -8,11 +8,11 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import JobType
 from nodestate.model.node import DrainStrategy, NodeKey
+from nodestate.model.steps import Steps
 from nodestate.planning.placement import NodeSelector
 from nodestate.planning.preview import DrainSimulation, Fate, private_copy
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.roster import Roster
-from nodestate.planning.steps import Steps
 
 WORK_MAX: Final = 100_000
 """The limit on the work of one simulated drain; see `DrainSimulation.preview`."""

@@ -29,12 +29,12 @@ from nodestate.fsm.tables import Change
 from nodestate.model.allocation import COMPLETE, RUNNING, Allocation
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import Node, NodeKey
+from nodestate.model.steps import STEP_RECORDS, Steps, mapped
 from nodestate.planning.fleet import is_ready
 from nodestate.planning.numbers import is_leaving
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.reconciled import Steadiness, Steady, VersionComparer
 from nodestate.planning.rollouts import paced_groups
-from nodestate.planning.steps import STEP_RECORDS, Steps, mapped
 from nodestate.planning.system_reconcile import system_names
 
 ROSTER_ALLOCATIONS_MIN: Final = 64

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 
 from nodestate.model.node import NodeKey
+from nodestate.model.steps import STEP_RECORDS, Steps
 from nodestate.planning.fleet import Cohort
 from nodestate.planning.randomness import NodeOrder, SeededRandom
 from nodestate.planning.ranking import SpreadScores, SpreadValues
-from nodestate.planning.steps import STEP_RECORDS, Steps
 
 
 class _Walk:

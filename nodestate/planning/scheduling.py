@@ -25,6 +25,7 @@ from nodestate.model.evaluation import (
     Trigger,
 )
 from nodestate.model.node import NodeKey
+from nodestate.model.steps import Steps
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.plan import (
     Backlog,
@@ -36,7 +37,6 @@ from nodestate.planning.plan import (
     key_of_id,
 )
 from nodestate.planning.roster import Roster
-from nodestate.planning.steps import Steps
 
 ATTEMPTS_MAX: Final = 5
 BATCH_ATTEMPTS_MAX: Final = 2

@@ -17,6 +17,7 @@ from nodestate.model.allocation import (
     StopReason,
 )
 from nodestate.model.job import Job, TaskGroup
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped
 from nodestate.planning.disconnects import Absence
 from nodestate.planning.reconciled import (
     DelayedReschedule,
@@ -26,7 +27,6 @@ from nodestate.planning.rescheduling import (
     due_at_ns,
     may_reschedule,
 )
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
 
 SOON_NS: Final = 1_000_000_000
 """How far ahead a reschedule may be due and still be carried out now."""

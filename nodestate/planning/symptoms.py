@@ -29,10 +29,10 @@ from nodestate.model.conditions import SERVERS_SOURCE
 from nodestate.model.job import JobVersionKey
 from nodestate.model.node import CONDITIONS_MAX, ConditionStatus, Node, NodeKey
 from nodestate.model.order import CREATED
+from nodestate.model.steps import STEP_RECORDS, Steps
 from nodestate.model.text import NANOSECONDS, NO_TIME
 from nodestate.planning.guard import UNGUARDED, Guard, of_node
 from nodestate.planning.observers import StateObserver, is_of_ordinary_node
-from nodestate.planning.steps import STEP_RECORDS, Steps
 
 FLAPPING: Final = "flapping"
 DRIVER: Final = "driver"

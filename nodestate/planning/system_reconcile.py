@@ -8,6 +8,7 @@ from nodestate.fsm.shutdowns import keeps_work_through_shutdown
 from nodestate.model.allocation import Allocation, Health, StopReason, present_health
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import NodeKey
+from nodestate.model.steps import STEP_RECORDS, Steps, ordered
 from nodestate.planning.disconnects import Absence
 from nodestate.planning.fleet import is_ready
 from nodestate.planning.reconcile import ids_of_completed
@@ -24,7 +25,6 @@ from nodestate.planning.reconciled import (
     sweep_lost,
 )
 from nodestate.planning.rescheduling import completed_due_at_ns
-from nodestate.planning.steps import STEP_RECORDS, Steps, ordered
 
 STEP_NODES: Final = 64
 

@@ -34,10 +34,10 @@ from nodestate.model.deployment import (
 from nodestate.model.evaluation import DeploymentPlan, Evaluation
 from nodestate.model.job import Job, TaskGroup, version_key
 from nodestate.model.node import NodeKey
+from nodestate.model.steps import Steps, mapped, ordered
 from nodestate.planning.reconciled import PlacementRequest, Reconciled, previous_ids
 from nodestate.planning.rollouts import downgraded, new_deployment, paced_groups
 from nodestate.planning.roster import Roster, runs_well
-from nodestate.planning.steps import Steps, mapped, ordered
 from nodestate.planning.system_reconcile import Stage, renames, system_names
 
 

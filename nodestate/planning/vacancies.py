@@ -12,9 +12,9 @@ from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.model.allocation import COMPLETE, FAILED, Allocation
 from nodestate.model.node import NodeKey
+from nodestate.model.steps import STEP_RECORDS, Steps
 from nodestate.planning.fleet import is_ready
 from nodestate.planning.observers import StateObserver, is_of_ordinary_node
-from nodestate.planning.steps import STEP_RECORDS, Steps
 
 _ENDED: Final = frozenset({COMPLETE, FAILED})
 

@@ -4,6 +4,7 @@
 entries are applied to. `proposer` appends commands; `leader_calls` carries the requests between
 servers that never enter the log. `cluster_time` keeps the time that commands are stamped with.
 `backups` saves snapshots on a schedule, and `rescue` when the journal's files are lost.
+`keyring` spreads the keys that encrypt variables, and `sealed_keys` seals them for backups.
 
 Four modules are no part of a server, but show the log to a user. `inspection` shows one journal,
 `log_rows` and `subjects` show several journals side by side, and `replay` finds the entries'
@@ -26,7 +27,7 @@ What holds here:
 - A server votes only with the data directory (incarnation) that the log names (`formation`).
 - No member gets a vote without the root keys, and no member is removed unless a majority of the
   remaining voters has those keys (`administration`).
-- Clock, randomness, files and sockets are reached through the objects that `server.py` passes in.
+- Clock, randomness, files and sockets are reached through the objects that the server passes in.
   Only `storage.disk`, `storage.backups` and `network` use the operating system directly, apart from
   `wipes` before a start and `rescue_advice` after a refused start.
 

@@ -13,7 +13,6 @@ from typing import Final
 
 from structlog.stdlib import BoundLogger
 
-from nodestate.calls.sealed_keys import save_with_keys
 from nodestate.clock import Clock
 from nodestate.config.backup_keys import NO_PUBLIC_KEY, lacks_public_key
 from nodestate.config.settings import ServerConfig
@@ -22,6 +21,7 @@ from nodestate.fsm.state import State
 from nodestate.interfaces import Metrics
 from nodestate.model.text import NANOSECONDS
 from nodestate.replication.replica import Replica
+from nodestate.replication.sealed_keys import save_with_keys
 from nodestate.storage.backups import BackupDirectory, BackupFile
 from nodestate.storage.writer import WriterThread
 

@@ -38,6 +38,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from structlog.stdlib import BoundLogger
 
+from nodestate.changes.watch import Watch, table_key
 from nodestate.clock import Clock, give_way
 from nodestate.errors import (
     JournalError,
@@ -47,12 +48,11 @@ from nodestate.errors import (
     RequestError,
     UnsyncedNameError,
 )
+from nodestate.formats.texts import key_words
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import newest_root_key
 from nodestate.interfaces import Disk, StateView
 from nodestate.model.variable import Variable, VariableKey, variable_text
-from nodestate.texts import key_words
-from nodestate.watch import Watch, table_key
 from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 from nodestate.wire.variables import UNDECRYPTABLE, WITHOUT_KEY
 

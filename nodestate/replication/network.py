@@ -23,8 +23,8 @@ from nodestate.errors import (
     listening_reason,
 )
 from nodestate.interfaces import Connection, ConnectionHandler
-from nodestate.portable import end_when_silent
-from nodestate.resolving import NameResolver
+from nodestate.system.portable import end_when_silent
+from nodestate.system.resolving import NameResolver
 from nodestate.tls.contexts import PeerTls
 
 # Refused connections

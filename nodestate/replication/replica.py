@@ -16,11 +16,12 @@ from typing import Final
 
 import structlog
 
-from nodestate.calls.keyring import Keyring, Members
+from nodestate.changes.event_buffer import EventBuffer, attribution_of
+from nodestate.changes.observers import Observer, Observers
+from nodestate.changes.watch import Watch, WatchKey
 from nodestate.clock import Clock, IdSource, Timer, Wakeup, give_way
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, NodestateError, NoLeaderError
-from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine, requests
 from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
@@ -39,7 +40,6 @@ from nodestate.interfaces import (
 from nodestate.model.command import AskOfMember, CollectGarbage, FinishRestore
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin
-from nodestate.observers import Observer, Observers
 from nodestate.raft import entries
 from nodestate.raft.core import Engine, EngineConfig, EnginePorts, Timeouts
 from nodestate.raft.entries import Envelope, Noop
@@ -73,6 +73,7 @@ from nodestate.replication.formation import (
     first_entry,
     read_first_entry,
 )
+from nodestate.replication.keyring import Keyring, Members
 from nodestate.replication.leader_calls import (
     HISTORY,
     KEYRING,
@@ -98,7 +99,6 @@ from nodestate.storage.records import LogBase
 from nodestate.storage.snapshot_events import EventFile
 from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.storage.snapshots import SnapshotInfo, SnapshotStore, release
-from nodestate.watch import Watch, WatchKey
 from nodestate.wire.doctor import EMPTY_ADVICE
 
 STATUS_S_MAX: Final = 0.01

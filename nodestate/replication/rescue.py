@@ -16,7 +16,6 @@ from typing import Final
 
 import structlog
 
-from nodestate import systemd
 from nodestate.clock import Clock
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.interfaces import DirectoryIdentity, Disk, Metrics
@@ -24,6 +23,7 @@ from nodestate.replication.snapshotting import NOT_IN_TIME, Snapshotting
 from nodestate.replication.wipes import is_wiped, mark_if_wiped
 from nodestate.storage.identity import IDENTITY_FILE, encode_identity
 from nodestate.storage.journal import Journal
+from nodestate.system import systemd
 from nodestate.wire.doctor import (
     FOREIGN_PATH,
     JOURNAL_LOST,

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.journal import DURABLE_FILE, ShortJournalError
 from nodestate.storage.snapshot_format import parse_name

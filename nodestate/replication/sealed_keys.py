@@ -6,10 +6,10 @@ Scheduled backups and downloads both use this, so they agree on when a backup is
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
-from nodestate.calls.keyring import Cipher, Keyring
+from nodestate.formats.sealing import seal
 from nodestate.fsm.state import State
 from nodestate.interfaces import SavedSnapshot
-from nodestate.sealing import seal
+from nodestate.replication.keyring import Cipher, Keyring
 
 
 class SnapshotWithKeys(NamedTuple):

@@ -13,10 +13,10 @@ from typing import Final
 
 import structlog
 
-from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.errors import JournalError
 from nodestate.history import file as history
 from nodestate.interfaces import Disk
+from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.identity import IDENTITY_FILE

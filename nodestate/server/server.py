@@ -19,12 +19,8 @@ from typing import Any, Final, NamedTuple
 import structlog
 import uvloop
 
-from nodestate import __version__, errors, metrics as nodestate_metrics, systemd
-from nodestate.api import server as api_server
-from nodestate.api.call import HttpBackend
-from nodestate.api.server import HttpListener
-from nodestate.calls.checkups import Checkups
-from nodestate.calls.sockets import most_with_clients
+from nodestate import __version__, errors
+from nodestate.changes.watch import Watch
 from nodestate.clock import Clock, IdSource, SystemClock, SystemIdSource
 from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warning_about_container, warnings_about_loopback
@@ -41,11 +37,8 @@ from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
 from nodestate.interfaces import Disk, Network
-from nodestate.leader.services import LeaderServices
-from nodestate.logs import LogFeed, configure_logging
 from nodestate.model.encoding import encode_json
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.portable import GC_THRESHOLDS, allow_open_files, started_pool
 from nodestate.replication.administration import Administration
 from nodestate.replication.backups import Backups
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper
@@ -56,15 +49,23 @@ from nodestate.replication.replica import Replica
 from nodestate.replication.rescue_advice import rescue_advice
 from nodestate.replication.wipes import set_rescue_aside
 from nodestate.rpc.connection import MemoryBudget
-from nodestate.rpc.listener import RpcListener
-from nodestate.rpc.router import Router
-from nodestate.rpc.server import RpcServer
-from nodestate.rpc.tunnels import Tunnels
+from nodestate.server.api import server as api_server
+from nodestate.server.api.call import HttpBackend
+from nodestate.server.api.server import HttpListener
+from nodestate.server.calls.checkups import Checkups
+from nodestate.server.calls.sockets import most_with_clients
+from nodestate.server.leader.services import LeaderServices
+from nodestate.server.rpc.listener import RpcListener
+from nodestate.server.rpc.router import Router
+from nodestate.server.rpc.server import RpcServer
+from nodestate.server.rpc.tunnels import Tunnels
 from nodestate.storage.disk import MakeRoom, SystemDisk
 from nodestate.storage.identity import LostIdentityError
 from nodestate.storage.snapshots import DiskUpload
+from nodestate.system import metrics as nodestate_metrics, systemd
+from nodestate.system.logs import LogFeed, configure_logging
+from nodestate.system.portable import GC_THRESHOLDS, allow_open_files, started_pool
 from nodestate.tls.contexts import PeerTls
-from nodestate.watch import Watch
 from nodestate.wire.doctor import ACCESS_ADVICE, is_access_denied
 
 EXIT_OK: Final = 0
@@ -417,11 +418,11 @@ class Server:
 
     def _prepare_parsers(self) -> None:
         """Build the parsers in the background, before a request needs one."""
-        from nodestate.query import expressions  # noqa: PLC0415  see above
+        from nodestate.languages.query import expressions  # noqa: PLC0415  see above
 
         expressions.prepare()
         if self._backend.has_acls:
-            from nodestate.hcl import parser  # noqa: PLC0415  see above
+            from nodestate.languages.hcl import parser  # noqa: PLC0415  see above
 
             parser.prepare()
 

@@ -21,7 +21,6 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import SnapshotError
 from nodestate.fsm.snapshot import filled_tables
 from nodestate.interfaces import SavedSnapshot
-from nodestate.portable import forget_cached, sync_all, sync_data, sync_directory
 from nodestate.storage.directory import DIRECTORY_MODE, FILE_MODE
 from nodestate.storage.disk import STAGED_BYTES_UNSYNCED_MAX, UNFINISHED_SUFFIX
 from nodestate.storage.snapshot_format import (
@@ -32,6 +31,7 @@ from nodestate.storage.snapshot_format import (
     decode_frame,
     decode_opening,
 )
+from nodestate.system.portable import forget_cached, sync_all, sync_data, sync_directory
 
 CLUSTER_ID_CHARACTERS: Final = 8
 _TIME: Final = "%Y%m%dT%H%M%SZ"

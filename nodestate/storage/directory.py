@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from nodestate.interfaces import DirectoryIdentity
-from nodestate.portable import list_directory, sync_all
 from nodestate.storage.identity import IDENTITY_FILE, is_foreign
+from nodestate.system.portable import list_directory, sync_all
 
 FILE_MODE: Final = 0o600
 DIRECTORY_MODE: Final = 0o700

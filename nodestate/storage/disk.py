@@ -21,7 +21,9 @@ import structlog
 
 from nodestate.errors import JournalError, UnsyncedNameError, system_reason
 from nodestate.interfaces import DirectoryIdentity, DiskFile, FileStamp
-from nodestate.portable import (
+from nodestate.storage.directory import DIRECTORY_MODE, Directory
+from nodestate.storage.writer import WriterThread
+from nodestate.system.portable import (
     boot_id,
     forget_cached,
     started_pool,
@@ -29,8 +31,6 @@ from nodestate.portable import (
     sync_data,
     sync_directory,
 )
-from nodestate.storage.directory import DIRECTORY_MODE, Directory
-from nodestate.storage.writer import WriterThread
 
 log = structlog.get_logger(__name__)
 

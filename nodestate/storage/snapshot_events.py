@@ -6,9 +6,14 @@ from typing import Final
 import msgspec
 import structlog
 
+from nodestate.changes.event_buffer import (
+    EventBuffer,
+    Recorded,
+    decode_entry,
+    encode_entry,
+)
 from nodestate.clock import Clock, Pace
 from nodestate.errors import JournalError, SnapshotError
-from nodestate.event_buffer import EventBuffer, Recorded, decode_entry, encode_entry
 from nodestate.interfaces import Disk
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.storage.snapshot_format import (

@@ -21,8 +21,8 @@ from structlog.typing import (
 )
 from typing_extensions import override
 
-from nodestate import systemd
-from nodestate.log_buffer import LogBuffer
+from nodestate.system import systemd
+from nodestate.system.log_buffer import LogBuffer
 
 LISTENERS_MAX: Final = 16
 WAITING_BYTES_MAX: Final = 1 << 20

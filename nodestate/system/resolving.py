@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from typing_extensions import override
 
-from nodestate.portable import BLOCK_S_MAX, LOOP_SOCKETS_MAX, loop_time_s
+from nodestate.system.portable import BLOCK_S_MAX, LOOP_SOCKETS_MAX, loop_time_s
 
 LOOK_UPS_MAX: Final = 64
 """The maximum number of look-ups that one resolver runs at once, including those whose callers have

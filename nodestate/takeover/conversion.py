@@ -16,8 +16,8 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from nodestate.calls.keyring import Cipher
 from nodestate.errors import RequestError, SnapshotError
+from nodestate.formats.secret import Secret
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.scaling import policies_of
 from nodestate.fsm.sharing import share_loaded
@@ -71,7 +71,7 @@ from nodestate.model.settings import Preemption, SchedulerSettings, StateVersion
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, format_duration
 from nodestate.model.variable import Variable
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.secret import Secret
+from nodestate.replication.keyring import Cipher
 from nodestate.takeover.keystore import decrypt, put_encrypted
 from nodestate.takeover.records import (
     Fields,

@@ -14,18 +14,18 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec.structs import replace
 
-from nodestate.calls.keyring import (
+from nodestate.client.files import says_no_keys
+from nodestate.errors import SnapshotError, system_reason
+from nodestate.formats.texts import ascii_of
+from nodestate.fsm.state import State
+from nodestate.model.variable import RootKey, Variable
+from nodestate.replication.keyring import (
     KEY_BYTES,
     KEYRING_FILE,
     NONCE_BYTES,
     Cipher,
     ciphers_in,
 )
-from nodestate.client.files import says_no_keys
-from nodestate.errors import SnapshotError, system_reason
-from nodestate.fsm.state import State
-from nodestate.model.variable import RootKey, Variable
-from nodestate.texts import ascii_of
 
 FILE_BYTES_MAX: Final = 1 << 20
 SUFFIX: Final = ".nks.json"

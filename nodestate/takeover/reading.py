@@ -8,8 +8,8 @@ from typing import BinaryIO, Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.calls.keyring import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.errors import SnapshotError, system_reason
+from nodestate.formats.sealing import unseal
 from nodestate.fsm import machine
 from nodestate.fsm.locks import disown_leases
 from nodestate.fsm.one_time_tokens import void_one_time_tokens
@@ -18,7 +18,7 @@ from nodestate.fsm.state import State
 from nodestate.model.command import SERVER, RaiseVersion
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.sealing import unseal
+from nodestate.replication.keyring import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.storage.snapshot_format import (
     MAGIC,
     OWN_FRAME_BYTES_MAX,

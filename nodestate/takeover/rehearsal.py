@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from nodestate.agents.identities import adopted_secret
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.sources import load_config
+from nodestate.formats.secret import Secret
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
 from nodestate.model.acl import (
@@ -29,8 +30,7 @@ from nodestate.model.acl import (
 from nodestate.model.node import ADOPTED, compute_class
 from nodestate.model.secrets import holds_secrets
 from nodestate.model.text import Timestamp
-from nodestate.resolving import ResolvingLoop
-from nodestate.secret import Secret
+from nodestate.system.resolving import ResolvingLoop
 from nodestate.takeover.archive import Progress
 from nodestate.takeover.keystore import put_encrypted
 from nodestate.takeover.reading import Imported, read_snapshot

@@ -11,7 +11,6 @@ from nodestate.acl.policies import parse_policy
 from nodestate.acl.rules import doubts_about
 from nodestate.acl.tasks import Claims
 from nodestate.config.settings import ServerConfig
-from nodestate.cron import LOCAL, weekday_difference
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
@@ -23,6 +22,7 @@ from nodestate.jobspec.agent_support import (
 from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.later_fields import ignored_parts, later_demands
 from nodestate.jobspec.rules import faults_of
+from nodestate.languages.cron import LOCAL, weekday_difference
 from nodestate.model.acl import ACLPolicy
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import DEPLOYMENT_RUNNING

@@ -17,14 +17,11 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, JournalError, system_reason
 from nodestate.fsm.state import State
 from nodestate.interfaces import DirectoryIdentity
-from nodestate.metrics import MetricsRegistry
-from nodestate.portable import sync_directory
 from nodestate.raft.members import (
     ClusterImage,
     Configuration,
@@ -33,6 +30,7 @@ from nodestate.raft.members import (
 )
 from nodestate.raft.messages import Formation
 from nodestate.replication.formation import FIRST_TERM, first_entry
+from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.replication.peers import servers_of
 from nodestate.replication.wipes import RESCUED_FOLDER, clear_mark, is_wiped
 from nodestate.storage.directory import DIRECTORY_MODE
@@ -41,6 +39,8 @@ from nodestate.storage.identity import IDENTITY_FILE, encode_identity
 from nodestate.storage.journal import Journal
 from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.storage.snapshots import SnapshotStore
+from nodestate.system.metrics import MetricsRegistry
+from nodestate.system.portable import sync_directory
 from nodestate.takeover.reading import Imported
 
 _NO_DATA: Final = frozenset({LOCK_NAME, RESCUED_FOLDER, "lost+found"})

@@ -26,7 +26,7 @@ from nodestate.local.probe import until_all_vote
 from nodestate.local.processes import ServerProcess, stop_all
 from nodestate.model.node import Node, NodeStatus
 from nodestate.model.outcome import NOT_LOCKED
-from nodestate.portable import allow_open_files
+from nodestate.system.portable import allow_open_files
 from nodestate.testing.agents import Agents
 from nodestate.testing.faults import HttpFaults, check_seconds, fault_block
 from nodestate.testing.forks import UnsharedLoop

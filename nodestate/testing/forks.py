@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from typing_extensions import override
 
-from nodestate.resolving import ResolvingLoop
+from nodestate.system.resolving import ResolvingLoop
 
 _unshared: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 without_fork: Final = threading.RLock()

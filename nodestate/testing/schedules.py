@@ -20,9 +20,10 @@ from typing import Any, Final, NamedTuple, Self
 
 from typing_extensions import override
 
-from nodestate.ast_race import retry_ast_race
 from nodestate.client.times import in_seconds
+from nodestate.languages.ast_race import retry_ast_race
 from nodestate.local.processes import Setting
+from nodestate.system.tool_environment import bypassing_proxies, leading_to
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
@@ -30,7 +31,6 @@ from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 from nodestate.testing.servers import ServerFault
 from nodestate.testing.simulated.cluster import TIME_LIMIT_S, simulated_cluster
 from nodestate.testing.snapshots import Snapshot
-from nodestate.tool_environment import bypassing_proxies, leading_to
 
 OPTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     "lose_answers": ("times",),

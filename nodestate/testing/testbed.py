@@ -12,6 +12,11 @@ from typing import Any, Final, NamedTuple
 from nodestate.agents.fleet import POLL_S
 from nodestate.client.environment import TEST_NODE_VARIABLE
 from nodestate.local.switches import IN_ORDER_NAME
+from nodestate.system.tool_environment import (
+    OF_ANOTHER_CLUSTER,
+    TEST_FOLDER_VARIABLE,
+    cluster_variables,
+)
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.end_states import Json, StateReader
@@ -24,11 +29,6 @@ from nodestate.testing.snapshots import Snapshot
 from nodestate.testing.states import CONSISTENT, states_since
 from nodestate.testing.stubs import Stubs
 from nodestate.testing.switches import SwitchedProcess
-from nodestate.tool_environment import (
-    OF_ANOTHER_CLUSTER,
-    TEST_FOLDER_VARIABLE,
-    cluster_variables,
-)
 
 SERVERS: Final = 3
 SPEED: Final = 100.0

@@ -25,9 +25,9 @@ from nodestate.config.settings import (
     split_address,
 )
 from nodestate.errors import ConfigError, PeerRefusedError
-from nodestate.portable import readable_file
-from nodestate.secret import parse_cluster_keys
-from nodestate.texts import PIPE_READ_ONCE
+from nodestate.formats.secret import parse_cluster_keys
+from nodestate.formats.texts import PIPE_READ_ONCE
+from nodestate.system.portable import readable_file
 
 PEM_BYTES_MAX: Final = 1 << 20
 _NAMES_SHOWN: Final = 3

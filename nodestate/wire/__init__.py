@@ -4,6 +4,10 @@ Servers, clients, the command line and the OpenAPI document all use these classe
 know nothing of HTTP. Keys are Nomad's, derived from the field names. Records that are sent
 as they are (`Node`, `Job`, `Evaluation`, policies, roles) are in `nodestate.model`.
 
+Beside the bodies are the rules that servers and tools must apply alike: `sent_nodes`,
+`external_nodes` and `sizes` check a registration, `node_shapes` gives a node the form in which it is
+read or filtered, and `problems` has an error answer.
+
 - A server writes every field of an answer, except a field that is `Annotated` with
   `MAY_BE_ABSENT` and has the value `ABSENT`.
 - A client ignores unknown keys, and missing keys have defaults: the servers may be older or

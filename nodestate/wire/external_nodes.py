@@ -9,7 +9,6 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.calls.sizes import check_sizes
 from nodestate.errors import RequestError
 from nodestate.model.command import Registration
 from nodestate.model.decoding import misfit_text
@@ -27,6 +26,7 @@ from nodestate.model.node import (
 from nodestate.model.node_id import ID_LENGTH, KEY_LENGTH, node_key, typed_digits
 from nodestate.model.text import NANOSECONDS, excerpt, parse_duration_ns
 from nodestate.wire.nodes import NodeSent
+from nodestate.wire.sizes import check_sizes
 
 DEFAULT_DATACENTER: Final = "dc1"
 EXTERNAL_TTL_S_MIN: Final = 1

@@ -8,9 +8,9 @@ from typing import Final
 import msgspec
 
 from nodestate.errors import ConfigError
+from nodestate.formats.secret import Secret
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.secret import Secret
 
 _PREFIX: Final = "nsjoin1"
 _TEXT: Final = re.compile(rf"{_PREFIX}\.([0-9a-f]{{64}}|none)\.([0-9a-f]{{32}})")

@@ -20,10 +20,10 @@ from nodestate.acl.permissions import (
     policy_names,
 )
 from nodestate.acl.policies import READ_JOB, parse_policy
+from nodestate.formats.secret import Secret
 from nodestate.model.acl import ANONYMOUS_TOKEN, ACLPolicy, RoleLink
 from nodestate.model.command import TokenWrite
 from nodestate.model.text import Timestamp
-from nodestate.secret import Secret
 from tests.fsm.acls import (
     A1,
     NODE_DENY,

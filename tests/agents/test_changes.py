@@ -17,19 +17,19 @@ from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.agents.simulated import TaskMachine
 from nodestate.agents.work import Serving
-from nodestate.calls import changes
 from nodestate.client import ONCE, Client
 from nodestate.client.messages import Reply
 from nodestate.fsm.state import State
 from nodestate.model.command import CollectGarbage, SeenJob
+from nodestate.server.calls import changes
 from nodestate.wire.nodes import NodeWritten
 from tests.agents.assigned import SECOND, assigned
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, running_api
-from tests.api.guarding import NODE_WRITER, guard
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import add_node, report, schedule, submit
 from tests.build import group_body
 from tests.fakes import FakeClock, SequentialIds
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, running_api
+from tests.server.api.guarding import NODE_WRITER, guard
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import add_node, report, schedule, submit
 
 NODE = Identity(number=0, node_id=NODE_ID, secret_id=SECRET, name="alpha", node={})
 LIST = f"{NODE_PATH}/allocations"

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from cluster.workload.fleet import make_node
 from nodestate.agents.identities import NODES_MAX, FleetSpec, identities
-from nodestate.calls.agents import registration_of
 from nodestate.local.demo import demo_nodes
 from nodestate.model.encoding import encode_json, from_json_value
+from nodestate.server.calls.agents import registration_of
 from nodestate.wire.nodes import NodeSent
 
 SPEC = FleetSpec(node_count=5, seed="7")

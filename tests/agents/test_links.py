@@ -16,15 +16,15 @@ from nodestate.client import ONCE, Client
 from nodestate.clock import SystemClock
 from nodestate.errors import UnreachableError
 from nodestate.interfaces import ServerAddress
+from nodestate.languages.templating import Dependency
 from nodestate.model.allocation import TaskEvent, TaskState
 from nodestate.model.node import OWN_BUILD
-from nodestate.templating import Dependency
-from tests.api.conftest import NODE_ID, SECRET, running_api
-from tests.api.leading import leading_api
-from tests.api.working import run_job
 from tests.build import group_body, node_body
 from tests.fakes import SequentialIds
 from tests.scripted_server import Answer, scripted_server
+from tests.server.api.conftest import NODE_ID, SECRET, running_api
+from tests.server.api.leading import leading_api
+from tests.server.api.working import run_job
 
 NODE = Identity(number=0, node_id=NODE_ID, secret_id=SECRET, name="alpha", node={})
 EVENTS = tuple(TaskEvent(time=number) for number in range(10))

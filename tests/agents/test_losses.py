@@ -8,7 +8,7 @@ import pytest
 
 from nodestate.agents.heartbeat_schedule import UNHEARD_S_MAX, HeartbeatSchedule
 from nodestate.agents.host.templates.losses import is_only_a_loss
-from nodestate.templating import Dependency, Service, ServiceName
+from nodestate.languages.templating import Dependency, Service, ServiceName
 
 DB = Dependency("service", "db")
 NAMES = Dependency("services")

@@ -4,9 +4,9 @@ import pytest
 
 from nodestate.agents.host.local import LocalStore
 from nodestate.agents.host.metadata import Metadata
-from nodestate.calls.sizes import ENTRIES_MAX
 from nodestate.errors import ConfigError, RpcError
 from nodestate.model.node_meta import METADATA_BYTES_MAX
+from nodestate.wire.sizes import ENTRIES_MAX
 
 STATIC = {"rack": "r1", "spare": "yes"}
 

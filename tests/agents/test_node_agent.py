@@ -18,7 +18,7 @@ from tests.cli.conftest import run_at
 from tests.cli.test_joining import OTHER, OURS, SECRET, TOKEN, pem_of
 from tests.local.running import is_alive
 from tests.real_server import RealServer
-from tests.rpc import box
+from tests.server.rpc import box
 from tests.waiting import soon, until
 
 GROUP = {

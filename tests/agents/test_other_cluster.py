@@ -12,9 +12,9 @@ from nodestate.client import ONCE, Client
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.model.node import OWN_BUILD
 from nodestate.wire.nodes import ClusterListed, NodeWritten
-from tests.api.conftest import NODE_ID, SECRET
-from tests.api.leading import leading_api
 from tests.build import node_body
+from tests.server.api.conftest import NODE_ID, SECRET
+from tests.server.api.leading import leading_api
 
 BODY = node_body(ID=NODE_ID, Attributes={"nomad.version": OWN_BUILD}, Drivers={})
 NODE = Identity(number=0, node_id=NODE_ID, secret_id=SECRET, name="alpha", node=BODY)

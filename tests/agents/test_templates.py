@@ -21,9 +21,9 @@ from nodestate.agents.host.templates import (
     reads as template_reads,
     rendering as templates,
 )
-from nodestate.calls.keyring import DAMAGED, KEY_MISSING
 from nodestate.client.messages import Reply
 from nodestate.errors import ResponseError
+from nodestate.replication.keyring import DAMAGED, KEY_MISSING
 from nodestate.wire.nodes import TaskTokens
 from tests.agents.assigned import ALLOCATION_ID, SECOND
 from tests.agents.cluster import FakeClient, unreachable

@@ -13,7 +13,7 @@ from nodestate.agents.host.templates.rendering import _File
 from nodestate.agents.servers import Servers, View
 from nodestate.errors import ResponseError
 from nodestate.jobspec.blocks import Template, TemplateWait
-from nodestate.templating import Dependency
+from nodestate.languages.templating import Dependency
 from tests.agents.assigned import SECOND
 from tests.agents.cluster import unreachable
 from tests.fakes import FakeClock, SequentialIds

@@ -4,7 +4,7 @@ from typing import get_args
 
 import pytest
 
-from nodestate.event_buffer import (
+from nodestate.changes.event_buffer import (
     SIFTED_EVENTS_MIN,
     UNTOLD,
     EventBuffer,
@@ -12,6 +12,7 @@ from nodestate.event_buffer import (
     decode_entry,
     encode_entry,
 )
+from nodestate.formats.secret import Secret
 from nodestate.model.acl import ACLToken
 from nodestate.model.allocation import Allocation
 from nodestate.model.event import (
@@ -26,7 +27,6 @@ from nodestate.model.event import (
 )
 from nodestate.model.job import Job
 from nodestate.model.node import Node, NodeKey
-from nodestate.secret import Secret
 
 KEY = NodeKey("a" * 32)
 PURGED = NodePurged(KEY, Node(name="alpha"))

@@ -7,8 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from nodestate.clock import SystemClock
-from nodestate.watch import (
+from nodestate.changes.watch import (
     WOKEN_PER_TURN_MAX,
     Watch,
     is_prefix_key,
@@ -16,6 +15,7 @@ from nodestate.watch import (
     record_key,
     table_key,
 )
+from nodestate.clock import SystemClock
 from tests.fakes import settle
 
 

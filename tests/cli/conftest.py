@@ -12,11 +12,11 @@ from nodestate.cli.main import execute
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
 from nodestate.local.processes import take_free_ports
-from tests.api.conftest import (
+from tests.scripted_server import scripted_server
+from tests.server.api.conftest import (
     running_api,
     site,  # noqa: F401  a fixture
 )
-from tests.scripted_server import scripted_server
 
 NOW_NS = 1_700_000_000_000_000_000  # 2023-11-14T22:13:20Z
 NO_SERVER = f"http://127.0.0.1:{take_free_ports(1)[0]}"

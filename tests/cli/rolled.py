@@ -23,10 +23,10 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.command import AgentReport, ReportAllocations, UpdateNodeStatus
 from nodestate.model.node import NodeStatus
-from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import group_body
 from tests.cli.conftest import Ran, typed_in
 from tests.fsm.acls import uuid
+from tests.server.api.working import DRIVERS, ROOM, submit
 
 ROUND_S = 1.0
 POLL_S = 0.002

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from nodestate.cli.access.acl import go_time, printable
-from tests.api.conftest import running_api
 from tests.scripted_acl import ACCESSOR, ROLE_ID, SECRET, policy, role, stub, token
 from tests.scripted_server import Answer
+from tests.server.api.conftest import running_api
 
 # `acl policy …`.
 

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from tests.api.conftest import NODE_PATH, SECRET
-from tests.api.leading import ROUND_S, running_site, service
 from tests.build import instance_body, job_body
 from tests.cli.conftest import cells
+from tests.server.api.conftest import NODE_PATH, SECRET
+from tests.server.api.leading import ROUND_S, running_site, service
 
 SOLO = {**service(count=1), "ID": "solo", "Name": "solo", "Namespace": "blue"}
 BATCH = {"Type": "batch", "Namespace": "blue"}

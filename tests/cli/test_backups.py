@@ -9,21 +9,21 @@ import pyrage
 import pytest
 from msgspec.structs import replace
 
-from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.cli.terminal import Console
 from nodestate.client import Client, files
 from nodestate.errors import ResponseError
 from nodestate.fsm.state import State
+from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.storage import snapshots
 from nodestate.takeover.keystore import read_keyring
-from tests.api.conftest import running_api
-from tests.api.guarding import KINDS, guard
 from tests.build import new_state
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META, snapshot_bytes
 from tests.fsm.acls import delete_tokens, uuid
 from tests.fsm.pooling import put_variable
 from tests.fsm.states import full_state
+from tests.server.api.conftest import running_api
+from tests.server.api.guarding import KINDS, guard
 
 VARIABLE, BODY = "/v1/var/app/db", {"Items": {"password": "secret"}}
 OTHER_KEY = b64encode(bytes(32)) + b"\n"

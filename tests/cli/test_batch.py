@@ -7,11 +7,11 @@ import pytest
 from nodestate.model.allocation import TIMED_OUT
 from nodestate.model.text import NANOSECONDS, LocalTimestamp
 from nodestate.wire.work import LaunchShown
-from tests.api.conftest import SECRET, running_api
-from tests.api.working import add_node, placed, run_job, schedule
 from tests.build import NODE_ID, job_body
 from tests.cli.conftest import NOW_NS, cells
 from tests.scripted_server import Answer
+from tests.server.api.conftest import SECRET, running_api
+from tests.server.api.working import add_node, placed, run_job, schedule
 
 CLOCK = job_body(
     "clock",

@@ -19,9 +19,9 @@ from cryptography import x509
 
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.sources import load_config
+from nodestate.formats.sealing import seal, unseal
 from nodestate.local.processes import _claim_port, take_free_ports
 from nodestate.model.acl import secret_digest
-from nodestate.sealing import seal, unseal
 from nodestate.tls.certificates import expires_at_s, subject_of
 from nodestate.tls.contexts import Holder, holder_of
 from tests.cli.conftest import run_command

@@ -5,11 +5,11 @@ import json
 import pytest
 
 from nodestate.model.command import ExpireConditions
-from tests.api.conftest import NODE_ID, SECRET, UNKNOWN_ID, running_api
-from tests.api.guarding import KEY, guard
 from tests.cli.conftest import cells
 from tests.cli.test_holds import api, run  # noqa: F401  fixtures
 from tests.cli.test_joining import typed
+from tests.server.api.conftest import NODE_ID, SECRET, UNKNOWN_ID, running_api
+from tests.server.api.guarding import KEY, guard
 
 # ruff: noqa: F811  the tests' arguments are those fixtures
 

@@ -6,10 +6,10 @@ import json
 import pytest
 
 from nodestate.cli.watching import ATTEMPTS_MAX
-from tests.api.leading import BROKEN, running_site, service
 from tests.build import job_body
 from tests.cli.conftest import StoppedClock, run_at
 from tests.scripted_server import Answer
+from tests.server.api.leading import BROKEN, running_site, service
 
 SUCCESS = "successful: Deployment completed successfully\n"
 

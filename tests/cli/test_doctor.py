@@ -20,25 +20,25 @@ import pyrage
 import pytest
 from msgspec.structs import replace
 
-from nodestate import server
-from nodestate.api.endpoints.doctor import findings
-from nodestate.calls.audit import AuditFile
 from nodestate.cli.cluster import doctor as doctor_command
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.fsm.digests import Digester
 from nodestate.replication import peers
+from nodestate.server import server
+from nodestate.server.api.endpoints.doctor import findings
+from nodestate.server.calls.audit import AuditFile
 from nodestate.testing import simulated_cluster
 from nodestate.testing.simulated.sockets import MACHINE
 from nodestate.tls.certificates import new_authority, validity_of
 from nodestate.wire.doctor import CHECKS
-from tests.api.conftest import running_api
-from tests.api.guarding import KINDS, guard
 from tests.authorities import server_pair, write_authority, write_pair
 from tests.cli.conftest import NO_SERVER, run_command
 from tests.cli.test_cluster_folders import admin_environment, free_ports
 from tests.fsm.acls import put_policies
 from tests.real_server import RealServer
-from tests.test_server import RunningServer, quick_config
+from tests.server.api.conftest import running_api
+from tests.server.api.guarding import KINDS, guard
+from tests.server.test_server import RunningServer, quick_config
 from tests.waiting import read_until
 
 OK, WARNING, CRITICAL, UNKNOWN = range(4)

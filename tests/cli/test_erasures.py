@@ -4,9 +4,9 @@ import pytest
 
 from nodestate.cli.job import erasures
 from nodestate.interfaces import ServerAddress
-from tests.api.test_erasures import purge_all, writing_behind
-from tests.api.working import submit
 from tests.cli.test_history import typed  # noqa: F401  a fixture
+from tests.server.api.test_erasures import purge_all, writing_behind
+from tests.server.api.working import submit
 
 # ruff: noqa: F811  fixtures
 

@@ -7,15 +7,15 @@ from functools import partial
 
 import pytest
 
-from nodestate.api.endpoints import external_heartbeats
 from nodestate.cli.inventory import external_heartbeats as command_line
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import DeleteTokens
-from tests.api.aclworld import bootstrapped
-from tests.api.conftest import NODE_ID, OTHER_ID
-from tests.api.guarding import registration
-from tests.api.leading import leading_api
+from nodestate.server.api.endpoints import external_heartbeats
 from tests.cli.conftest import run_at
+from tests.server.api.aclworld import bootstrapped
+from tests.server.api.conftest import NODE_ID, OTHER_ID
+from tests.server.api.guarding import registration
+from tests.server.api.leading import leading_api
 
 PATH = "/v1/nodes/heartbeat"
 NOTHING = {"Index": 0, "Changed": [], "Unknown": [], "Errors": {}}

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.api.leading import running_site, service
 from tests.cli.conftest import Keyboard, run_at
 from tests.fakes import Terminal
+from tests.server.api.leading import running_site, service
 
 pytestmark = pytest.mark.slow
 

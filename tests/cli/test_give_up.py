@@ -4,13 +4,13 @@ from functools import partial
 
 import pytest
 
-from nodestate.api.endpoints import give_up
 from nodestate.client import Client
 from nodestate.model.command import MissHeartbeats
 from nodestate.model.node_id import node_key
-from tests.api.conftest import NODE_ID, OTHER_ID, UNKNOWN_ID, running_api
+from nodestate.server.api.endpoints import give_up
 from tests.cli.conftest import run_at
 from tests.fakes import lose_leader_after
+from tests.server.api.conftest import NODE_ID, OTHER_ID, UNKNOWN_ID, running_api
 
 PATH = "/v1/nodes/give-up"
 WARNING = "x-nodestate-warning"

@@ -7,15 +7,15 @@ import pytest
 
 from nodestate.cli.cluster import history
 from nodestate.history import reading
-from tests.api.conftest import NODE_PATH, OTHER_ID
-from tests.api.histories import CLOSE, OPEN, set_node
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import add_node, report, run_job, submit
 from tests.build import NODE_ID, node_body
 from tests.cli.conftest import cells, run_at, run_command
 from tests.fsm.acls import uuid
 from tests.fsm.work import WorkLog, placement, register_job
 from tests.scripted_server import Answer
+from tests.server.api.conftest import NODE_PATH, OTHER_ID
+from tests.server.api.histories import CLOSE, OPEN, set_node
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import add_node, report, run_job, submit
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 
-from tests.api.conftest import NODE_ID, OTHER_ID, running_api
 from tests.cli.conftest import cells, run_at
+from tests.server.api.conftest import NODE_ID, OTHER_ID, running_api
 
 
 @pytest.fixture

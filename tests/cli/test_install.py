@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.cli.install import node, resolved, server, service
-from nodestate.secret import Secret
+from nodestate.formats.secret import Secret
 from nodestate.wire.join_tokens import JoinText
 from tests.cli.conftest import run_command
 from tests.cli.pipes import Grep

@@ -176,8 +176,8 @@ def with_defaults(sent):
 
 @pytest.mark.slow
 def test_commands_and_servers_load_no_hcl_2_until_they_read_it():
-    code = "import sys, nodestate.cli.job.jobs, nodestate.server; print(*sys.modules)"
+    code = "import sys, nodestate.cli.job.jobs, nodestate.server.server; print(*sys.modules)"
 
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
 
-    assert not {"hcl2", "yaml", "nodestate.hcl.grammar"} & set(loaded)
+    assert not {"hcl2", "yaml", "nodestate.languages.hcl.grammar"} & set(loaded)

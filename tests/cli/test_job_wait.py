@@ -9,12 +9,12 @@ from nodestate.errors import NoLeaderError
 from nodestate.model.allocation import TIMED_OUT
 from nodestate.model.text import format_rfc3339
 from nodestate.wire.agent_proxy import CheckResult
-from tests.api.conftest import NODE_PATH, OTHER_ID, SECRET, running_api
-from tests.api.guarding import guard
-from tests.api.leading import ROUND_S, running_site, service
-from tests.api.working import DRIVERS, ROOM, register_services, submit
 from tests.build import SECOND_NS, group_body, instance_body
 from tests.cli.conftest import StoppedClock, run_at
+from tests.server.api.conftest import NODE_PATH, OTHER_ID, SECRET, running_api
+from tests.server.api.guarding import guard
+from tests.server.api.leading import ROUND_S, running_site, service
+from tests.server.api.working import DRIVERS, ROOM, register_services, submit
 
 slow = pytest.mark.slow
 LOOK_S = 5.0

@@ -17,10 +17,10 @@ from nodestate.errors import ConfigError
 from nodestate.tls.certificates import root_of
 from nodestate.tls.contexts import http_authority
 from nodestate.wire.join_tokens import AuthorityShown, parse_join_text
-from tests.api.conftest import running_api
-from tests.api.guarding import KINDS, guard
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.cli.conftest import NO_SERVER, run_command
+from tests.server.api.conftest import running_api
+from tests.server.api.guarding import KINDS, guard
 
 SECRET = "0123456789abcdef" * 2
 OURS, OTHER = make_authority(), make_authority()

@@ -7,16 +7,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.api.endpoints.metrics import gauges
-from nodestate.api.endpoints.metrics.gauges import missing_gauges
 from nodestate.clock import in_slices
 from nodestate.model.command import SERVER, EndDoubt, MissHeartbeats, SuspectNodes
 from nodestate.model.node_id import node_key
 from nodestate.model.text import format_rfc3339
-from tests.api.conftest import running_api
-from tests.api.guarding import guard
-from tests.api.ruling import add_nodes, put_rule, tell
-from tests.api.working import (
+from nodestate.server.api.endpoints.metrics import gauges
+from nodestate.server.api.endpoints.metrics.gauges import missing_gauges
+from tests.build import NODE_ID, SECOND_NS, group_body, instance_body
+from tests.cli.test_node_rules import run
+from tests.fsm.acls import uuid
+from tests.server.api.conftest import running_api
+from tests.server.api.guarding import guard
+from tests.server.api.ruling import add_nodes, put_rule, tell
+from tests.server.api.working import (
     add_node,
     placed,
     register_services,
@@ -25,9 +28,6 @@ from tests.api.working import (
     schedule,
     submit,
 )
-from tests.build import NODE_ID, SECOND_NS, group_body, instance_body
-from tests.cli.test_node_rules import run
-from tests.fsm.acls import uuid
 
 KEY = node_key(NODE_ID)
 DOUBT_NS = 600 * SECOND_NS

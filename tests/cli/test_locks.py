@@ -13,12 +13,12 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from nodestate.api.locks import digest_of
 from nodestate.cli.access import lock_guard, locks
 from nodestate.cli.session import CommandError
 from nodestate.client import LockLostError
 from nodestate.clock import SystemClock
 from nodestate.errors import ResponseError
+from nodestate.server.api.locks import digest_of
 from tests.fakes import FakeClock
 from tests.scripted_server import Answer
 from tests.waiting import soon

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.cli.terminal import Console, _width, printable
+from nodestate.formats.secret import Secret
 from nodestate.model import command as commands
 from nodestate.model.acl import ACLToken
 from nodestate.model.command import TokenWrite, UpsertTokens
@@ -17,7 +18,6 @@ from nodestate.model.outcome import Origin
 from nodestate.raft.entries import encode_barrier, encode_election, encode_formation
 from nodestate.raft.messages import Formation
 from nodestate.replication.inspection import DISCARDED
-from nodestate.secret import Secret
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.identity import IDENTITY_FILE
 from nodestate.storage.journal import segment_name

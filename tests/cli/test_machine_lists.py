@@ -10,16 +10,16 @@ from itertools import cycle
 
 import pytest
 
-from nodestate.api.rates import RequestRates
 from nodestate.cli.inventory.register_plan import is_external
 from nodestate.client.tasks import Tasks
 from nodestate.clock import SystemClock
+from nodestate.server.api.rates import RequestRates
 from nodestate.testing import simulated_cluster
 from nodestate.wire.problems import Problem
-from tests.api.conftest import running_api
 from tests.build import external_body
 from tests.cli.conftest import cells, run_at, run_command
 from tests.cli.lasting import RESTFUL
+from tests.server.api.conftest import running_api
 
 IMPORT = "node register -external -file -"
 PRUNE = "-prune=Meta.rack == r1"

@@ -462,7 +462,7 @@ def test_a_server_loads_only_what_it_needs_to_serve():
         "    from nodestate import server"
     )
 
-    assert "nodestate.api.server" in loaded
+    assert "nodestate.server.api.server" in loaded
     assert loaded.isdisjoint({"cryptography.x509", "lark", "nodestate.client", "rich"})
 
 

@@ -4,9 +4,9 @@ import pytest
 
 from nodestate.__main__ import main
 from nodestate.cli.catalog import all_commands
-from tests.api.conftest import running_api
 from tests.cli.conftest import NO_SERVER
 from tests.scripted_server import Answer
+from tests.server.api.conftest import running_api
 
 
 async def test_with_several_addresses_no_leader_is_reported_before_a_connection_error(

@@ -16,11 +16,11 @@ import pytest
 
 from nodestate.cli.main import main
 from nodestate.cli.terminal import Console
-from tests.api.restoring import SNAPSHOT, digest_of, file_of
 from tests.build import new_state
 from tests.cli.conftest import run_command
 from tests.fsm.saving import pieces_of
 from tests.scripted_server import Answer
+from tests.server.api.restoring import SNAPSHOT, digest_of, file_of
 from tests.waiting import DEADLINE_S, until
 
 CONTENT = file_of(pieces_of(new_state()))

@@ -5,11 +5,11 @@ import json
 import pytest
 
 from nodestate.cli.catalog import all_commands
-from tests.api.conftest import running_api
-from tests.api.leading import running_site, service
-from tests.api.working import submit
 from tests.cli.conftest import run_at, run_command
 from tests.scripted_server import Answer
+from tests.server.api.conftest import running_api
+from tests.server.api.leading import running_site, service
+from tests.server.api.working import submit
 
 MAY_BE_EMPTY = {
     "m", "message", "description", "source", "token", "tls-server-name", "t", "page-token",

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from tests.api.conftest import running_api
 from tests.scripted_server import Answer
+from tests.server.api.conftest import running_api
 
 HCL = """
 name        = "ops"

@@ -9,14 +9,14 @@ import pytest
 
 from nodestate.clock import SystemIdSource
 from nodestate.model.node_rule import Action, Budget, Relapses, Repair, RuleDrain
-from tests.api.conftest import running_api
-from tests.api.guarding import guard
-from tests.api.leading import leading_api
-from tests.api.ruling import act, add_nodes, put_rule, tell
-from tests.api.test_node_rules import EXAMPLE
-from tests.api.working import add_node, report, submit
 from tests.build import NODE_ID, SECOND_NS
 from tests.cli.conftest import run_command
+from tests.server.api.conftest import running_api
+from tests.server.api.guarding import guard
+from tests.server.api.leading import leading_api
+from tests.server.api.ruling import act, add_nodes, put_rule, tell
+from tests.server.api.test_node_rules import EXAMPLE
+from tests.server.api.working import add_node, report, submit
 
 HCL = """
 node_rule "disk" {

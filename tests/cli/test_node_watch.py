@@ -26,11 +26,11 @@ from nodestate.model.node import Hold, LastDrain, Node, NodeEvent
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.testing import simulated_cluster
 from nodestate.wire.nodes import DrainSpec
-from tests.api.aclworld import bootstrapped
-from tests.api.conftest import running_api
 from tests.build import external_body
 from tests.cli.conftest import run_command
 from tests.cli.lasting import RESTFUL, lasting, session_of, start, stop, timeless
+from tests.server.api.aclworld import bootstrapped
+from tests.server.api.conftest import running_api
 from tests.waiting import soon
 
 DOWN = "is down since T (reported down)"

@@ -16,8 +16,6 @@ from nodestate.cli.main import all_commands, execute, find
 from nodestate.cli.nomad_commands import ABSENT, ALIASES, SHORT_FORMS, why_absent
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
-from tests.api.conftest import NODE_ID
-from tests.api.leading import running_site, service
 from tests.cli.conftest import (
     CountingIds,
     StoppedClock,
@@ -26,8 +24,10 @@ from tests.cli.conftest import (
     run_command,
     typed_in,
 )
-from tests.rpc.box import play_in_box
 from tests.scripted_server import Answer, raw_server, scripted_server
+from tests.server.api.conftest import NODE_ID
+from tests.server.api.leading import running_site, service
+from tests.server.rpc.box import play_in_box
 
 LINES = Path(__file__).with_name("nomad_commands.txt").read_text().splitlines()
 """The commands that Nomad's help lists, and the flags of those that we have too.

@@ -5,10 +5,10 @@ from functools import partial
 
 import pytest
 
-from tests.api.restoring import restore, snapshot_of
 from tests.build import external_body
 from tests.cli.conftest import cells, run_at
 from tests.scripted_server import Answer
+from tests.server.api.restoring import restore, snapshot_of
 
 IDS = [f"{digit * 8}-0000-4000-8000-000000000000" for digit in "123"]
 

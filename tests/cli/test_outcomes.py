@@ -7,20 +7,20 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api.routes import ROUTES
-from nodestate.api.warnings import SCHEDULED_ROUTES
 from nodestate.cli.job import batch
 from nodestate.cli.main import execute
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
 from nodestate.fsm.state import State
+from nodestate.server.api.routes import ROUTES
+from nodestate.server.api.warnings import SCHEDULED_ROUTES
 from nodestate.wire.work import Allocation, JobStub
-from tests.api.conftest import NODE_ID, OTHER_ID
-from tests.api.leading import BROKEN, service
-from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import group_body, job_body
 from tests.cli.conftest import CountingIds, Ran, StoppedClock, cells, typed_in
 from tests.fakes import Terminal
+from tests.server.api.conftest import NODE_ID, OTHER_ID
+from tests.server.api.leading import BROKEN, service
+from tests.server.api.working import DRIVERS, ROOM, submit
 
 RESUME = "nodestate operator scheduler set-config -pause-eval-broker=false"
 NO_PROGRAM = {"Type": "Driver Failure", "DisplayMessage": "no /bin/nosuch"}

@@ -12,10 +12,10 @@ import pytest
 
 from nodestate.cli.node import own_node
 from nodestate.cli.session import Session
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, running_api
-from tests.api.guarding import NODE_WRITER, READER, guard
 from tests.cli.conftest import CountingIds, run_at
 from tests.scripted_server import Answer
+from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET, running_api
+from tests.server.api.guarding import NODE_WRITER, READER, guard
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="abstract sockets")
 CLOSE = "node eligibility -self -disable"

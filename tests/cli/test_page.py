@@ -6,8 +6,8 @@ import pytest
 
 from nodestate.cli.terminal import Console
 from nodestate.client import Client
-from tests.api.conftest import NODE_ID, running_api
-from tests.api.guarding import NEW_NODE, NODE_WRITER, READER, guard
+from tests.server.api.conftest import NODE_ID, running_api
+from tests.server.api.guarding import NEW_NODE, NODE_WRITER, READER, guard
 
 
 @pytest.fixture

@@ -15,11 +15,11 @@ from nodestate.errors import ConfigError
 from nodestate.local.keeper import Keeper
 from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.tls.contexts import PeerTls
-from tests.api.restoring import file_of
 from tests.authorities import make_authority, peer_settings
 from tests.build import new_state
 from tests.cli.conftest import NO_SERVER, run_command
 from tests.fsm.saving import pieces_of
+from tests.server.api.restoring import file_of
 
 CAUSE = "a pipe can be read only once"
 

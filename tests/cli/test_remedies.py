@@ -13,7 +13,7 @@ from nodestate.agents.host.directory import open_directory
 from nodestate.cli import hints
 from nodestate.cli.node import docker_flags
 from nodestate.clock import SystemIdSource
-from nodestate.hcl import grammar
+from nodestate.languages.hcl import grammar
 from nodestate.local import keeper
 from nodestate.testing import running_cluster
 from tests.build import SECRET_ID, external_body, node_body

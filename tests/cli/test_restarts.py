@@ -10,12 +10,12 @@ import pytest
 from nodestate.cli.terminal import Console
 from nodestate.model.allocation import TIMED_OUT
 from nodestate.model.text import format_rfc3339
-from tests.api.leading import running_site, service
 from tests.cli.conftest import StoppedClock, run_command
 from tests.cli.pipes import Grep
 from tests.fsm.acls import uuid
 from tests.scripted_server import Answer
 from tests.scripted_work import allocation, job, job_stub
+from tests.server.api.leading import running_site, service
 
 SECOND = 10**9
 NODE_NS = 1_000_000_000 * SECOND + SECOND // 2

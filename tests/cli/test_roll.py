@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB
-from nodestate.api.call import HttpCall
 from nodestate.cli.node.previews import missing_text
 from nodestate.cli.roll.roll_program import process_mark
 from nodestate.cli.roll.rolling import TELL_S
@@ -18,14 +17,15 @@ from nodestate.errors import OutcomeUnknownError, ResponseError
 from nodestate.fsm.state import State
 from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import ReleaseHold, SetHold, SuspectNodes
+from nodestate.server.api.call import HttpCall
 from nodestate.wire.nodes import MissingShown
-from tests.api.leading import leading_api
-from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import group_body
 from tests.cli.conftest import cells
 from tests.cli.pipes import Grep
 from tests.cli.rolled import ALL, NO_PROGRAM, Fleet
 from tests.fsm.acls import uuid
+from tests.server.api.leading import leading_api
+from tests.server.api.working import DRIVERS, ROOM, submit
 
 pytestmark = pytest.mark.slow
 
@@ -670,7 +670,7 @@ async def test_a_parallel_roll_reserves_capacity_for_a_drain_in_progress(empty):
 async def test_a_cluster_too_large_for_a_drain_preview_needs_ignore_room(
     fleet, monkeypatch
 ):
-    monkeypatch.setattr("nodestate.api.endpoints.drains.PREVIEW_RECORDS_MAX", 1)
+    monkeypatch.setattr("nodestate.server.api.endpoints.drains.PREVIEW_RECORDS_MAX", 1)
 
     assert "-ignore-room" in (await fleet.roll("web1")).err
     assert (await fleet.roll("web1", "-ignore-room")).code == 0

@@ -2,11 +2,11 @@
 
 import pytest
 
-from nodestate.api.endpoints import nodes as node_endpoints
 from nodestate.cli.roll import roll_scope
 from nodestate.client.nodes import Nodes
-from tests.api.leading import leading_api
+from nodestate.server.api.endpoints import nodes as node_endpoints
 from tests.cli.rolled import ALL, Fleet
+from tests.server.api.leading import leading_api
 
 pytestmark = pytest.mark.slow
 

@@ -8,11 +8,11 @@ from functools import partial
 import pytest
 
 from nodestate.agents import adoption
-from nodestate.api.endpoints.metrics import gauges
-from tests.api.conftest import running_api
-from tests.api.working import register_services, run_job
+from nodestate.server.api.endpoints.metrics import gauges
 from tests.build import instance_body
 from tests.cli.conftest import cells, run_at
+from tests.server.api.conftest import running_api
+from tests.server.api.working import register_services, run_job
 
 
 async def report(api, name, *statuses):

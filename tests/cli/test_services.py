@@ -5,10 +5,10 @@ import json
 import pytest
 
 from nodestate.client import Client
-from tests.api.conftest import NODE_ID, SECRET, running_api
-from tests.api.working import run_job
 from tests.build import instance_body
 from tests.cli.conftest import cells
+from tests.server.api.conftest import NODE_ID, SECRET, running_api
+from tests.server.api.working import run_job
 
 
 @pytest.fixture

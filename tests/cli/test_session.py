@@ -5,7 +5,6 @@ import io
 
 import pytest
 
-from nodestate.calls.problems import NOT_CAUGHT_UP
 from nodestate.cli import hints as texts
 from nodestate.cli.flags import (
     Flag,
@@ -35,6 +34,7 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
+from nodestate.server.calls.problems import NOT_CAUGHT_UP
 from tests.cli.conftest import CountingIds, StoppedClock, typed_in
 from tests.scripted_server import Answer
 

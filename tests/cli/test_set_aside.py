@@ -4,15 +4,15 @@ leader's services keeps failing.
 
 import pytest
 
-from nodestate.leader import launcher
-from nodestate.leader.services import NOT_LEADER
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import NotAnswered
 from nodestate.planning import drains
-from tests.api.conftest import NODE_ID, NODE_PATH
-from tests.api.leading import leading_api
-from tests.api.working import add_node, submit
+from nodestate.server.leader import launcher
+from nodestate.server.leader.services import NOT_LEADER
 from tests.cli.conftest import cells
+from tests.server.api.conftest import NODE_ID, NODE_PATH
+from tests.server.api.leading import leading_api
+from tests.server.api.working import add_node, submit
 
 HEALTH = "/v1/operator/autopilot/health"
 HEALTHY = "nomad_nomad_autopilot_healthy"

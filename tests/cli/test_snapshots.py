@@ -22,13 +22,13 @@ from nodestate.raft.members import (
 )
 from nodestate.raft.messages import Formation
 from nodestate.storage.snapshot_format import SnapshotMeta
-from tests.api.restoring import digest_of, file_of
 from tests.build import new_state
 from tests.cli.conftest import run_command
 from tests.fsm.images import encode_state
 from tests.fsm.saving import pieces_of
 from tests.fsm.states import full_state
 from tests.scripted_server import Answer
+from tests.server.api.restoring import digest_of, file_of
 from tests.systems import replace_syncs
 
 # Snapshot files that are read without a server.

@@ -7,11 +7,11 @@ import pytest
 from nodestate.cli.node.drains import progress
 from nodestate.model.start_first import META_KEY
 from nodestate.wire.nodes import DrainShown, GroupShown, MissingShown
-from tests.api.conftest import running_api
 from tests.build import NODE_ID as API_NODE_ID, job_body
 from tests.cli.test_node_rules import HCL, run as run_at
 from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node
 from tests.scripted_work import drain_view
+from tests.server.api.conftest import running_api
 
 DRAIN = "node drain -enable -detach -yes -start-first"
 HOLD = "node hold add -owner me -drain -start-first"

@@ -4,8 +4,8 @@ import pytest
 
 from nodestate.cli.job import starts
 from nodestate.fsm import jobs
-from tests.api.leading import running_site, service
 from tests.cli.conftest import run_at
+from tests.server.api.leading import running_site, service
 
 FILE = """
 variable "word" {}

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.api.conftest import NODE_PATH, SECRET
-from tests.api.working import add_node, schedule, submit
 from tests.build import group_body
 from tests.cli.conftest import run_at
+from tests.server.api.conftest import NODE_PATH, SECRET
+from tests.server.api.working import add_node, schedule, submit
 
 
 @pytest.fixture

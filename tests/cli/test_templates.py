@@ -1,6 +1,6 @@
 """Tests the flag `-t`, which formats a command's output with a Go template.
 
-`tests/rpc/test_real_formats.py` compares each field with Nomad's command line.
+`tests/server/rpc/test_real_formats.py` compares each field with Nomad's command line.
 """
 
 import json
@@ -9,12 +9,12 @@ import sys
 
 import pytest
 
-from nodestate.templating import TemplateError
-from nodestate.templating.answers import parse_for_answers, render_answer
-from tests.api.conftest import NODE_ID
-from tests.api.leading import running_site, service
+from nodestate.languages.templating import TemplateError
+from nodestate.languages.templating.answers import parse_for_answers, render_answer
 from tests.cli.conftest import run_at
 from tests.scripted_server import Answer
+from tests.server.api.conftest import NODE_ID
+from tests.server.api.leading import running_site, service
 
 SENT = {
     "ID": "a",
@@ -67,7 +67,7 @@ def test_a_field_that_is_not_there_is_an_error(template):
 
 
 def test_an_output_template_fails_beyond_its_step_limit(monkeypatch):
-    monkeypatch.setattr("nodestate.templating.answers.STEPS_MAX", 100)
+    monkeypatch.setattr("nodestate.languages.templating.answers.STEPS_MAX", 100)
 
     with pytest.raises(TemplateError, match="over 100 steps"):
         rendered("{{range .}}{{.ID}}{{end}}", [SENT] * 50)
@@ -127,6 +127,6 @@ async def test_commands_render_what_nomads_commands_render():
 def test_templates_are_loaded_only_when_one_is_given():
     program = (
         "import sys; from nodestate.cli.main import main; main(['node', 'status', '-h']); "
-        "sys.exit('nodestate.templating' in sys.modules)"
+        "sys.exit('nodestate.languages.templating' in sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], check=True, capture_output=True)

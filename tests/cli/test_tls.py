@@ -12,7 +12,7 @@ from cryptography import x509
 from nodestate.client_tls import client_context
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
-from nodestate.secret import parse_cluster_keys
+from nodestate.formats.secret import parse_cluster_keys
 from nodestate.tls.contexts import PeerTls, http_context
 from tests.authorities import shake_hands
 from tests.cli.conftest import Ran, run_command

@@ -9,11 +9,11 @@ import uuid
 
 import pytest
 
-from nodestate.api.endpoints.doctor.findings import READ_LOG
 from nodestate.cli.cluster.doctor import _without_systemd
 from nodestate.client import SyncClient
 from nodestate.local.cluster import LocalCluster, rpc_address, write_configs
 from nodestate.local.processes import _claim_port, take_free_ports
+from nodestate.server.api.endpoints.doctor.findings import READ_LOG
 from nodestate.wire.doctor import Finding
 from tests.cli.conftest import run_command
 from tests.local.fleets import OF_NOMAD, all_bytes, secrets_of_nomad

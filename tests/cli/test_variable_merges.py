@@ -7,9 +7,9 @@ import pytest
 
 from nodestate.cli.access import variables
 from nodestate.client.variables import Variables
-from tests.api.conftest import running_api
-from tests.api.guarding import KINDS, guard
 from tests.cli.conftest import run_at
+from tests.server.api.conftest import running_api
+from tests.server.api.guarding import KINDS, guard
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from nodestate.model.command import RotateRootKey
-from tests.api.conftest import running_api
+from tests.server.api.conftest import running_api
 
 
 @pytest.fixture

@@ -41,9 +41,9 @@ def take_away():
 
 
 def use(address, file):
-    from nodestate import portable
     from nodestate.client import Client, SyncClient
     from nodestate.client.files import writing
+    from nodestate.system import portable
 
     async def ask():
         async with Client(address) as client:

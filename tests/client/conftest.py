@@ -3,11 +3,11 @@
 import pytest
 
 from nodestate.client import ONCE, Client
-from tests.api.conftest import (
+from tests.scripted_server import raw_server, scripted_server
+from tests.server.api.conftest import (
     site,  # noqa: F401  a fixture
     skip,  # noqa: F401  a fixture
 )
-from tests.scripted_server import raw_server, scripted_server
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ from nodestate.errors import ResponseError
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.wire.nodes import DrainSpec
 from nodestate.wire.operator import AutopilotConfiguration
-from tests.api.conftest import SECRET, running_api
 from tests.build import NODE_ID, group_body, id_of, job_body
 from tests.scripted_server import Answer, node
+from tests.server.api.conftest import SECRET, running_api
 
 HALF_HOUR, HALF_HOUR_NS = timedelta(minutes=30), 1800 * NANOSECONDS
 NAME = 'web "1"'

@@ -6,7 +6,7 @@ import pytest
 
 from nodestate.client import Client, SyncClient
 from nodestate.errors import ResponseError
-from tests.api.leading import BROKEN, service
+from tests.server.api.leading import BROKEN, service
 
 BOUNDS = {"Min": 1, "Max": 6, "Policy": {"cooldown": "1m"}}
 

@@ -19,13 +19,13 @@ from nodestate.model.node import Condition, Node
 from nodestate.model.service import ServiceInstance
 from nodestate.wire.events import StreamedEvent
 from nodestate.wire.nodes import DrainShown
-from tests.api.conftest import (
+from tests.server.api.conftest import (
     NODE_ID,
     SECRET,
     api,  # noqa: F401  a fixture
     make_api,  # noqa: F401  a fixture
 )
-from tests.api.working import submit
+from tests.server.api.working import submit
 
 
 @pytest.fixture

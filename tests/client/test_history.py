@@ -6,7 +6,7 @@ import asyncio
 from datetime import UTC, datetime
 
 from nodestate.client import Client, Query, SyncClient, because
-from tests.api.conftest import NODE_ID, running_api
+from tests.server.api.conftest import NODE_ID, running_api
 
 
 async def test_a_write_reason_applies_only_to_its_own_task_or_thread():

@@ -13,9 +13,9 @@ from nodestate.client.sync import LoopThread
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 from nodestate.wire.variables import LockShown, VariableShown, VariableStub
-from tests.api.conftest import running_api
 from tests.fakes import FakeClock
 from tests.scripted_server import Answer
+from tests.server.api.conftest import running_api
 
 HOUR_S = 3600
 

@@ -10,8 +10,8 @@ import pytest
 from nodestate.client import ONCE, Client
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
 from nodestate.wire.operator import PartHealth
-from tests.api.restoring import digest_of, file_of
 from tests.scripted_server import Answer
+from tests.server.api.restoring import digest_of, file_of
 
 SNAPSHOT = "/v1/operator/snapshot"
 

@@ -7,10 +7,10 @@ import pytest
 from nodestate.client import ONCE, Client, Query
 from nodestate.errors import ResponseError
 from nodestate.wire.operator import Match
-from tests.api.conftest import NODE_ID, OTHER_ID, THREE, running_api
-from tests.api.working import add_namespaces, submit
 from tests.build import job_body
 from tests.scripted_server import Answer, scripted_server
+from tests.server.api.conftest import NODE_ID, OTHER_ID, THREE, running_api
+from tests.server.api.working import add_namespaces, submit
 
 
 @pytest.fixture

@@ -385,7 +385,9 @@ def test_a_loop_that_cannot_run_raises_at_once_and_can_be_tried_again(monkeypatc
 
     loop = LoopThread()
     with monkeypatch.context() as broken:
-        broken.setattr("nodestate.resolving.ResolvingLoop.run_forever", run_forever)
+        broken.setattr(
+            "nodestate.system.resolving.ResolvingLoop.run_forever", run_forever
+        )
         with pytest.raises(
             RuntimeError, match=r"cannot run: .*another loop is running"
         ):

@@ -28,10 +28,10 @@ from nodestate.model.allocation import AllocMetric, NodeScore
 from nodestate.model.fields import with_empties
 from nodestate.model.job import Job, Task
 from nodestate.tls.contexts import http_context
-from tests.api.conftest import running_api
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import FakeClock, SequentialIds
 from tests.scripted_server import NODE_ID, Answer, raw_server, scripted_server
+from tests.server.api.conftest import running_api
 
 # Addresses, paths and answers, without a socket.
 
@@ -752,7 +752,7 @@ def test_a_missing_record_or_a_wrong_type_is_a_decoding_error(body):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the options have Linux's names")
 async def test_the_kernel_probes_a_connection_on_which_an_answer_is_awaited():
-    """A machine that loses its power closes nothing: tests/rpc/test_real_production.py."""
+    """A machine that loses its power closes nothing: tests/server/rpc/test_real_production.py."""
     async with (
         running_api() as api,
         Client(f"http://127.0.0.1:{api.port}") as client,

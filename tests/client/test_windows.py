@@ -12,12 +12,13 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from nodestate import client_tls, portable, resolving
+from nodestate import client_tls
 from nodestate.__main__ import main
 from nodestate.client import Retries, SyncLock, sync, transport
 from nodestate.client.messages import Reply
 from nodestate.errors import UnreachableError, system_reason
-from nodestate.resolving import ResolvingLoop
+from nodestate.system import portable, resolving
+from nodestate.system.resolving import ResolvingLoop
 from tests.fakes import FakeClock, SequentialIds
 
 

@@ -4,9 +4,9 @@ from typing import get_args, get_type_hints
 
 import pytest
 
-from nodestate.api.routes import ROUTES
 from nodestate.client import Query, work
 from nodestate.errors import ResponseError
+from nodestate.server.api.routes import ROUTES
 from tests.scripted_server import Answer
 from tests.scripted_work import ALLOC_ID, EVAL_ID, allocation
 

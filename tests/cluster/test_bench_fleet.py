@@ -15,10 +15,10 @@ from nodestate.local.processes import take_free_ports
 from nodestate.model.command import SERVER, MissHeartbeats
 from nodestate.model.node_id import node_key
 from nodestate.rpc.client import RpcClient
-from tests.api.working import schedule
 from tests.cluster.test_bench import measure  # noqa: F401  a fixture
 from tests.fakes import settle
-from tests.rpc.conftest import serve  # noqa: F401  a fixture
+from tests.server.api.working import schedule
+from tests.server.rpc.conftest import serve  # noqa: F401  a fixture
 
 
 @pytest.mark.release

@@ -16,7 +16,7 @@ from nodestate.config.sources import load_config
 from nodestate.model.command import SERVER, MissHeartbeats, SuspectNodes
 from nodestate.model.node_id import node_key
 from tests.cluster.test_bench import measure  # noqa: F401  a fixture
-from tests.rpc.conftest import serve  # noqa: F401  a fixture
+from tests.server.rpc.conftest import serve  # noqa: F401  a fixture
 
 
 @pytest.mark.parametrize(

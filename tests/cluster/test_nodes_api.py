@@ -5,9 +5,9 @@ This test shows what nodestate is for, so it stays in `scripts/test` although it
 
 from nodestate.client import Client, Query, Retries
 from nodestate.wire.nodes import DrainSpec
-from tests.api.working import DRIVERS, ROOM
 from tests.build import NODE_ID, external_body, job_body, node_body
 from tests.cluster.running import QUICK
+from tests.server.api.working import DRIVERS, ROOM
 from tests.waiting import DEADLINE_S, soon
 
 THROUGH_ELECTIONS = Retries(rounds=1000, deadline_s=DEADLINE_S)

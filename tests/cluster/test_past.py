@@ -9,10 +9,10 @@ import aiohttp
 import pytest
 
 from nodestate.clock import SystemClock, SystemIdSource
-from tests.api.working import DRIVERS, ROOM
 from tests.build import NODE_ID, job_body, node_body
 from tests.cli.conftest import run_command
 from tests.cluster.running import POLL_S, QUICK, kill_all, served
+from tests.server.api.working import DRIVERS, ROOM
 from tests.waiting import read_soon, soon
 
 pytestmark = pytest.mark.slow

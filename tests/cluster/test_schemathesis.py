@@ -15,13 +15,13 @@ from schemathesis.checks import CHECKS
 
 from nodestate.local.processes import take_free_ports
 from nodestate.wire.problems import NO_LEADER, OUTCOME_UNKNOWN
-from tests.api.closed_document import closed_document
-from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
-from tests.api.working import DRIVERS, ROOM
 from tests.build import NODE_ID, SECRET_ID, group_body, job_body, node_body
 from tests.cluster.running import STEADY
 from tests.real_server import running_server
 from tests.runner import sweeps
+from tests.server.api.closed_document import closed_document
+from tests.server.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
+from tests.server.api.working import DRIVERS, ROOM
 from tests.waiting import until
 
 pytestmark = pytest.mark.release
@@ -45,7 +45,7 @@ CHECKED = [
 ]
 HEALTH = "/v1/agent/health"
 ENDLESS = {"GET /v1/event/stream", "GET /v1/agent/monitor"}
-"""Their answers would be waited for; `tests/api` has them in front of a judge too."""
+"""Their answers would be waited for; `tests/server/api` has them in front of a judge too."""
 OVERLOADED = {503: NO_LEADER, 504: OUTCOME_UNKNOWN}
 """What a server may say that gets no time, as in a full run of the tests."""
 
@@ -325,7 +325,7 @@ def test_every_generated_request_is_answered_as_the_openapi_document_says(
 
 
 def test_most_operations_have_succeeded_at_least_once(world):
-    # No agent is connected here: tests/rpc asks those.
+    # No agent is connected here: tests/server/rpc asks those.
     possible = [one for one in world.asked if "/v1/client/" not in one]
     assert len(world.succeeded) > (0.8 if sweeps.is_whole else 0.5) * len(possible)
 

@@ -1,6 +1,6 @@
 """A server that is told to stop answers its watchers, and ends in good order.
 
-That no connection holds up a stop is tested in `tests/api`, where the stop's time limit is an
+That no connection holds up a stop is tested in `tests/server/api`, where the stop's time limit is an
 argument.
 """
 

@@ -14,8 +14,8 @@ import pytest
 from nodestate.client import Client
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig, split_address
+from nodestate.formats.secret import Secret, new_cluster_key
 from nodestate.raft.messages import PROTOCOL_VERSION, Hello, encode_frame
-from nodestate.secret import Secret, new_cluster_key
 from nodestate.tls.contexts import PeerTls
 from tests.authorities import (
     make_authority,

@@ -11,9 +11,9 @@ from functools import partial
 import pytest
 import zstandard
 
-from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.client import SyncClient
 from nodestate.local.processes import take_free_ports
+from nodestate.replication.keyring import KEYRING_FILE
 from tests.real_server import RealServer, running_server
 from tests.waiting import until
 

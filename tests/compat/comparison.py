@@ -130,7 +130,7 @@ def _compare_index(recorded, found, where, indexes, *, is_write):
 def _compare_elapsed(expected, elapsed_s, wait_s):
     """Yield a difference if a request's duration does not fit `expected`, such as "ran out".
 
-    This only tells whether a wait timed out. The exact times are tested in `tests/api`.
+    This only tells whether a wait timed out. The exact times are tested in `tests/server/api`.
     """
     low, high = {
         "": (0.0, float("inf")),

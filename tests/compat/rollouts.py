@@ -18,13 +18,13 @@ import msgspec
 from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.command import ApplyPlan
 from nodestate.model.node_id import node_key
-from tests.api.streaming import streaming
 from tests.compat.comparison import Expected, compare, parse_time_ns
 from tests.compat.mapping import IndexMap
 from tests.compat.normal import TIMES, differences
 from tests.compat.player import agent_request, read_steps, recorded_answer, wait_s
 from tests.compat.work import ALPHA, BETA, REGISTERED
 from tests.real_server import Answer
+from tests.server.api.streaming import streaming
 
 DEADLINE_SLACK_NS = 1_000_000_000
 """How far a progress deadline may be from the recorded one."""

@@ -7,11 +7,11 @@ from base64 import b64encode
 import pytest
 
 from nodestate.model.text import NANOSECONDS, parse_rfc3339
-from tests.api.conftest import running_api
-from tests.api.leading import leading_api
 from tests.build import job_body
 from tests.compat.player import read_steps
 from tests.compat.today import ALPHA, TodayPlayer
+from tests.server.api.conftest import running_api
+from tests.server.api.leading import leading_api
 
 RECORDED_NS = parse_rfc3339("2026-12-24T18:07:16.5Z")
 BETA = "22222222-2222-4222-8222-222222222222"

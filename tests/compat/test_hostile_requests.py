@@ -11,10 +11,10 @@ import re
 import pytest
 from hypothesis import HealthCheck, Phase, given, settings, strategies as st
 
-from tests.api.bad_bodies import WORDS, junk, spoilt
-from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
 from tests.build import node_body
 from tests.real_server import running_server
+from tests.server.api.bad_bodies import WORDS, junk, spoilt
+from tests.server.api.conftest import NODE_ID, NODE_PATH, SECRET
 
 pytestmark = pytest.mark.slow
 

@@ -1,8 +1,8 @@
 """Tests our answers about deployments and scaling against those of Nomad 1.6.3, step by step."""
 
-from tests.api.leading import leading_api
 from tests.compat.deviations import DeviationList, load_deviations
 from tests.compat.rollouts import RolloutPlayer
+from tests.server.api.leading import leading_api
 
 
 async def differences_from(recording):

@@ -9,11 +9,11 @@ import asyncio
 
 from nodestate.fsm.state import State
 from nodestate.model.node_id import node_key
-from tests.api.conftest import SECRET, running_api
-from tests.api.streaming import streaming
-from tests.api.working import register_services
 from tests.build import allocation
 from tests.compat.player import read_steps
+from tests.server.api.conftest import SECRET, running_api
+from tests.server.api.streaming import streaming
+from tests.server.api.working import register_services
 
 STEPS = read_steps("13-services")
 STREAM, OPERATORS_DELETE = 32, 23

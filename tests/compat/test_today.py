@@ -3,9 +3,9 @@
 import re
 from contextlib import asynccontextmanager
 
-from tests.api.leading import leading_api
 from tests.build import SECRET_ID, id_of
 from tests.compat.today import ALPHA, HEALTHY_S, TodayPlayer
+from tests.server.api.leading import leading_api
 
 
 @asynccontextmanager

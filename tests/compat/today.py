@@ -11,7 +11,6 @@ import re
 from dataclasses import replace
 from itertools import chain, repeat
 
-from tests.api.streaming import streaming
 from tests.build import SECRET_ID
 from tests.compat.comparison import compare
 from tests.compat.deviations import DeviationList, load_deviations
@@ -19,6 +18,7 @@ from tests.compat.mapping import IndexMap
 from tests.compat.normal import differences
 from tests.compat.player import read_steps, recorded_answer
 from tests.real_server import Answer
+from tests.server.api.streaming import streaming
 from tests.waiting import DEADLINE_S
 
 TICK_S = 0.25

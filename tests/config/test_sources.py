@@ -16,9 +16,9 @@ from nodestate.config.settings import (
 )
 from nodestate.config.sources import check_config, dev_config, load_config
 from nodestate.errors import ConfigError
+from nodestate.formats.secret import Secret, new_cluster_key
 from nodestate.model.text import NANOSECONDS
 from nodestate.replication.peers import servers_of
-from nodestate.secret import Secret, new_cluster_key
 
 LOCAL = Path(__file__).parents[2] / "cluster" / "local"
 DOCS = Path(__file__).parents[2] / "docs"

@@ -1,6 +1,6 @@
 """Fixtures with real servers: one that all tests share, and special ones for a few tests.
 
-What requests mean is tested in process, in `tests/api`. This folder tests what needs the whole
+What requests mean is tested in process, in `tests/server/api`. This folder tests what needs the whole
 server (its log, timers, drainer and scheduler), and a sample of the rest. Tests on the shared
 server use nodes of their own, with fresh ids, and never count nodes.
 """

@@ -2,9 +2,9 @@
 
 import uuid
 
-from tests.api.working import DRIVERS, ROOM
 from tests.build import group_body, job_body
 from tests.conformance.agents import Agent
+from tests.server.api.working import DRIVERS, ROOM
 from tests.waiting import read_until
 
 

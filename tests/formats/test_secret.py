@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from nodestate.errors import ConfigError
-from nodestate.secret import Secret, new_cluster_key, parse_cluster_keys
+from nodestate.formats.secret import Secret, new_cluster_key, parse_cluster_keys
 
 KEY = bytes(range(32))
 OTHER = bytes(range(32, 64))

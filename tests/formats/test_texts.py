@@ -7,7 +7,7 @@ import codecs
 import pytest
 
 from nodestate.errors import TextError
-from nodestate.texts import common_length, decode_json, decode_text, read_text
+from nodestate.formats.texts import common_length, decode_json, decode_text, read_text
 
 SAVED = "name = 'é'\r\n"
 

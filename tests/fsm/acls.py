@@ -1,5 +1,6 @@
 """Builds ACL policies, tokens, roles and their commands, and a log of those commands."""
 
+from nodestate.formats.secret import Secret
 from nodestate.model.acl import (
     CLIENT,
     MANAGEMENT,
@@ -22,7 +23,6 @@ from nodestate.model.command import (
     UpsertTokens,
 )
 from nodestate.model.text import Timestamp
-from nodestate.secret import Secret
 from tests.build import SECOND_NS
 from tests.fsm.entries import START_NS
 

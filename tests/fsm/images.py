@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from nodestate.errors import SnapshotError
+from nodestate.formats.secret import Secret
 from nodestate.fsm.digests import Digester
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.state import (
@@ -33,7 +34,6 @@ from nodestate.model.node import (
 from nodestate.model.outcome import KeptKey, Remembered, Session
 from nodestate.model.settings import Setting
 from nodestate.model.versions import layout_of
-from nodestate.secret import Secret
 from tests.build import new_state
 
 FORMAT_VERSION: Final = 1

@@ -5,6 +5,7 @@
 
 from msgspec.structs import replace
 
+from nodestate.formats.secret import Secret
 from nodestate.model.batch import LaunchCursor, Parameterized, Periodic
 from nodestate.model.command import (
     DeleteNamespace,
@@ -26,7 +27,6 @@ from nodestate.model.node import NodePool
 from nodestate.model.settings import FIRST_INDEX, AutopilotSettings, SchedulerSettings
 from nodestate.model.variable import Variable
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.secret import Secret
 from tests.build import job
 from tests.fsm.entries import N3, START_NS, register, registration
 from tests.fsm.work import W2, instance, register_job, update_services

@@ -32,20 +32,20 @@ from tests.fsm.images import table_digests
 FOLDER = Path(__file__).parent / "golden"
 SOURCES = (
     "tests/fsm",
-    "tests/leader",
+    "tests/server/leader",
     "tests/planning",
     # Commands and fields that only these apply.
-    "tests/api/test_erasures.py",
-    "tests/api/test_external_apart.py",
-    "tests/api/test_external_registration.py",
-    "tests/api/test_first_token.py",
-    "tests/api/test_join_tokens.py",
-    "tests/api/test_node_meta.py",
-    "tests/api/test_one_time_tokens.py",
-    "tests/api/test_root_keys.py",
-    "tests/api/test_start_first.py",
+    "tests/server/api/test_erasures.py",
+    "tests/server/api/test_external_apart.py",
+    "tests/server/api/test_external_registration.py",
+    "tests/server/api/test_first_token.py",
+    "tests/server/api/test_join_tokens.py",
+    "tests/server/api/test_node_meta.py",
+    "tests/server/api/test_one_time_tokens.py",
+    "tests/server/api/test_root_keys.py",
+    "tests/server/api/test_start_first.py",
     "tests/cli/test_external_heartbeats.py",
-    "tests/rpc/test_admissions.py",
+    "tests/server/rpc/test_admissions.py",
 )
 LOG_ENTRIES_MAX = 100
 LOG_BYTES_MAX = 64 << 10

@@ -3,7 +3,6 @@
 The stand-in takes each step of a rule at once, as if there were always room for the work.
 """
 
-from nodestate.calls.rule_filters import RuleFilter
 from nodestate.model.command import (
     CompletedDrain,
     ConditionReport,
@@ -14,6 +13,7 @@ from nodestate.model.command import (
 from nodestate.model.node_rule import NodeRule
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.node_rules import judge_rule, standing_command, step_command
+from nodestate.server.calls.rule_filters import RuleFilter
 from tests.build import SECOND_NS, key
 from tests.fsm.entries import SEED, START_NS, Log, complete, register, registration
 from tests.steps import finish

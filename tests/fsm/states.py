@@ -1,5 +1,6 @@
 """Builds a state that has a record in every table, and every field of a node set somewhere."""
 
+from nodestate.formats.secret import Secret
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
 from nodestate.model.acl import OneTimeToken
@@ -18,7 +19,6 @@ from nodestate.model.join_token import JoinToken
 from nodestate.model.node_rule import Budget, RuleCase
 from nodestate.model.outcome import IdempotencyKey, Origin, Request
 from nodestate.model.silence import Silence
-from nodestate.secret import Secret
 from tests.fsm.acls import acl_commands
 from tests.fsm.deploying import deployment_commands
 from tests.fsm.entries import N1, N2, drain, evaluate, register, registration

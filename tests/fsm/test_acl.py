@@ -8,6 +8,7 @@ from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
+from nodestate.formats.secret import Secret
 from nodestate.fsm import acl, machine
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import (
@@ -48,7 +49,6 @@ from nodestate.model.outcome import (
     Request,
 )
 from nodestate.model.text import Timestamp
-from nodestate.secret import Secret
 from tests.build import id_of, new_state, set_version
 from tests.fsm.acls import (
     A1,

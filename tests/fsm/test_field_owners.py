@@ -14,9 +14,6 @@ import pytest
 from msgspec import Struct, UnsetType
 from msgspec.structs import replace
 
-from nodestate.calls.agents import registration_of, report_of
-from nodestate.calls.external_nodes import external_registration
-from nodestate.calls.sent_nodes import _ONLY_EXTERNAL, _ONLY_ORDINARY
 from nodestate.errors import RequestError
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.fsm.machine import apply
@@ -30,9 +27,12 @@ from nodestate.model.node import Node
 from nodestate.model.outcome import Accepted
 from nodestate.model.settings import AutopilotSettings, SchedulerSettings
 from nodestate.model.text import Timestamp
+from nodestate.server.calls.agents import registration_of, report_of
 from nodestate.wire.acl import PolicySent, RoleSent, TokenSent
+from nodestate.wire.external_nodes import external_registration
 from nodestate.wire.nodes import NodeSent, PoolSent
 from nodestate.wire.operator import AutopilotSent, SchedulerConfiguration
+from nodestate.wire.sent_nodes import _ONLY_EXTERNAL, _ONLY_ORDINARY
 from nodestate.wire.variables import VariableSent
 from nodestate.wire.work import AllocationSent, NamespaceSent, ReportSent
 from tests.build import SECRET_ID, id_of, job, new_state

@@ -10,10 +10,10 @@ from nodestate.history.file import FILE_NAME, HistoryFile
 from nodestate.history.kinds import KINDS
 from nodestate.history.reading import Wanted, When, reading
 from nodestate.history.recorder import History
-from tests.api.conftest import logger_into
 from tests.build import key
 from tests.fakes import FakeClock, FakeMetrics, FakeReplica, settle
 from tests.fsm.entries import register, registration
+from tests.server.api.conftest import logger_into
 
 SHOWN_TABLES = [table for table, kind in KINDS.items() if kind.word]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.event_buffer import attribution_of
+from nodestate.changes.event_buffer import attribution_of
 from nodestate.model.command import AgentReport, ReportAllocations
 from tests.build import id_of, key, new_state, node
 

@@ -11,8 +11,8 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
+from nodestate.changes.event_buffer import Attribution
 from nodestate.errors import RequestError
-from nodestate.event_buffer import Attribution
 from nodestate.fsm.state import State
 from nodestate.history import chunks, recorder
 from nodestate.history.kinds import KINDS

@@ -10,7 +10,6 @@ import pytest
 import zstandard
 from msgspec.structs import replace
 
-from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.history import recorder
 from nodestate.history.file import FILE_NAME
 from nodestate.history.reading import Wanted, reading
@@ -18,6 +17,7 @@ from nodestate.interfaces import ServerAddress
 from nodestate.model.acl import secret_digest
 from nodestate.model.command import AskOfMember
 from nodestate.model.outcome import IdempotencyKey
+from nodestate.replication.keyring import KEYRING_FILE
 from tests.build import NODE_ID, SECRET_ID, job_body, key, node_body
 from tests.fsm.entries import eligibility
 from tests.history.keeping import SHOWN_TABLES

@@ -12,8 +12,8 @@ import pytest
 from nodestate.errors import TextError
 from nodestate.inventory.headings import meta_key
 from nodestate.inventory.reading import read_machines
+from nodestate.languages.query.expressions import parse_expression
 from nodestate.model.node_meta import why_bad_keys
-from nodestate.query.expressions import parse_expression
 
 SHEET = "Name,IP Address,Rack\nweb1,192.0.2.1,r1\nbüro 2,192.0.2.2,\n"
 FIELDS = [

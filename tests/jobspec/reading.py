@@ -3,9 +3,9 @@
 import json
 from pathlib import Path
 
-from nodestate.hcl.syntax import Source
-from nodestate.hcl.variables import Inputs
 from nodestate.jobspec.job_file import read_job_file
+from nodestate.languages.hcl.syntax import Source
+from nodestate.languages.hcl.variables import Inputs
 
 FILES = Path(__file__).with_name("files")
 """The folder of sample job files, each beside a JSON file with what Nomad 1.6.3 made of it.

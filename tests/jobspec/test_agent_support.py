@@ -20,7 +20,7 @@ from nodestate.model.allocation import (
     TaskState,
 )
 from nodestate.model.text import Timestamp
-from nodestate.rpc.agent_allocation import for_agent
+from nodestate.server.rpc.agent_allocation import for_agent
 from tests.planning.fleets import node, selection_of, state_of
 from tests.steps import finish
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.hcl.syntax import HclError
+from nodestate.languages.hcl.syntax import HclError
 from tests.jobspec.reading import read
 
 

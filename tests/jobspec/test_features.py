@@ -11,7 +11,7 @@ from nodestate.jobspec.features import demands_of
 from nodestate.jobspec.sources import shown_source
 from nodestate.jobspec.submission import read_submission
 from nodestate.jobspec.template_functions import FIRST_FUNCTIONS, PARSED_CHARACTERS_MAX
-from nodestate.templating import FUNCTIONS
+from nodestate.languages.templating import FUNCTIONS
 
 TEMPLATE = {"EmbeddedTmpl": "x", "DestPath": "local/x"}
 

@@ -115,7 +115,7 @@ def warnings(sent):
 
 REFUSED = ("MountOptions", "Device", "CIDR", "IP")
 IN_THE_HEADER = {"ConsulToken", "VaultToken"}
-"""`tests/api` shows their warning, which the API adds."""
+"""`tests/server/api` shows their warning, which the API adds."""
 
 
 @pytest.mark.sweep

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.hcl.syntax import HclError
 from nodestate.jobspec.canonical import canonicalize
 from nodestate.jobspec.submission import read_submission
+from nodestate.languages.hcl.syntax import HclError
 from tests.jobspec.reading import FILES, case, read, task_of, task_with
 
 NAMES = sorted(path.stem for path in FILES.glob("*.json"))

@@ -3,12 +3,12 @@
 import pytest
 
 from nodestate.errors import RequestError
+from nodestate.formats.texts import decode_json
 from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
 from nodestate.jobspec.submission import read_submission, strict_faults
 from nodestate.model.encoding import encode_json
-from nodestate.texts import decode_json
 
 ROLLING = {"MaxParallel": 1}
 POLICY = {"Attempts": 2, "Mode": "fail"}

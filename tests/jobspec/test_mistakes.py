@@ -158,7 +158,7 @@ def test_a_malformed_config_raises_nothing(config):
 
 
 def test_the_examples_get_no_warning():
-    for path in files("nodestate").joinpath("examples").iterdir():
+    for path in files("nodestate.jobspec").joinpath("examples").iterdir():
         text = path.read_text()
         sent = json.loads(text) if path.name.endswith(".json") else read(text)
         assert mistakes(sent.get("Job", sent)) == [], path.name

@@ -5,11 +5,11 @@ from unittest.mock import patch
 
 import pytest
 
-from nodestate.api import field_texts
-from nodestate.ast_race import TRIES_MAX, retry_ast_race
-from nodestate.hcl import grammar, parser
+from nodestate.languages.ast_race import TRIES_MAX, retry_ast_race
+from nodestate.languages.hcl import grammar, parser
+from nodestate.languages.query import expressions
 from nodestate.model.node import Node
-from nodestate.query import expressions
+from nodestate.server.api import field_texts
 
 RACE = "AST constructor recursion depth mismatch (before=78, after=109)"
 

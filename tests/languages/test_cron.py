@@ -6,8 +6,8 @@ from datetime import datetime
 import pytest
 from hypothesis import assume, example, given, strategies as st
 
-from nodestate.cron import find_zone, next_launch_s, spec_fault
 from nodestate.jobspec.batch import validate_parent
+from nodestate.languages.cron import find_zone, next_launch_s, spec_fault
 from nodestate.model.batch import Periodic
 from nodestate.model.job import JobType
 from nodestate.planning.launches import NO_TIME_LEFT, next_launch

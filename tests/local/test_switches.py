@@ -7,7 +7,7 @@ from nodestate.local.switches import (
     with_switches,
 )
 from nodestate.planning.randomness import SeededRandom, shuffled
-from nodestate.server import SYSTEM_PARTS
+from nodestate.server.server import SYSTEM_PARTS
 
 
 def switched(folder):

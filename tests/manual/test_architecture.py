@@ -55,11 +55,13 @@ def test_the_design_note_names_only_files_and_functions_that_exist():
 def test_an_endpoint_has_the_handler_and_the_rule_that_the_page_names(number):
     [request], [handler], command, rule, tests = rows_under("The Nodes API")[number]
     method, path = request.split()
-    routes = resolve_name(f"nodestate.api.endpoints.{handler.split('.')[0]}").ROUTES
+    routes = resolve_name(
+        f"nodestate.server.api.endpoints.{handler.split('.')[0]}"
+    ).ROUTES
 
     (route,) = (one for one in routes if one.path == path and method in one.methods)
 
-    assert route.handler is resolve_name(f"nodestate.api.endpoints.{handler}")
+    assert route.handler is resolve_name(f"nodestate.server.api.endpoints.{handler}")
     assert [RULES[getattr(commands, one)] for one in command] == [
         resolve_name(f"nodestate.fsm.{one}") for one in rule
     ]

@@ -11,9 +11,9 @@ from uuid import uuid4
 
 import pytest
 
-from nodestate.api.openapi import describe
-from nodestate.api.routes import ROUTES
 from nodestate.model.node import NodeStatus
+from nodestate.server.api.openapi import describe
+from nodestate.server.api.routes import ROUTES
 from nodestate.testing import running_cluster
 from tests.cluster.running import STEADY
 from tests.local.running import DONE_S

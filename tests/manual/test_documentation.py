@@ -48,9 +48,9 @@ NOT_RUN = {
     "nodestate local": "needs `nodestate up`: tests/cli/test_up.py",
     "scripts/lab": "minutes, or fixed ports: tests/cluster",
     "nodestate agent": "this test's servers stand for it: tests/cli/test_agent.py",
-    "nodestate operator import": "needs a snapshot: tests/rpc/test_real_takeover.py",
+    "nodestate operator import": "needs a snapshot: tests/server/rpc/test_real_takeover.py",
     "nodestate operator hand-back": "the same",
-    "curl -N": "a stream has no end: tests/api/test_events.py",
+    "curl -N": "a stream has no end: tests/server/api/test_events.py",
     "nomad ": "needs Nomad: tests/cluster/test_nomad.py",
     "systemctl ": "needs systemd, and root",
     "/opt/": "needs root, and a package index",
@@ -77,8 +77,8 @@ PLAYED_ELSEWHERE = (
 )
 """tests/manual/test_readme.py plays the first three, tests/machines/test_production.py the fourth.
 
-tests/rpc/test_guides.py plays those of `jobs/`, tests/rpc/test_containers.py the next, and
-tests/web/test_broken_cluster.py the one after that.
+tests/server/rpc/test_guides.py plays those of `jobs/`, tests/server/rpc/test_containers.py the next, and
+tests/server/web/test_broken_cluster.py the one after that.
 tests/manual/test_docs_for_nodes.py and tests/manual/test_docs_for_inventory.py the last two.
 """
 

@@ -279,7 +279,7 @@ def test_the_commands_of_the_quick_start_work(programs, tmp_path):
         assert f"started {killed}" in reader.play("nodestate local heal")
         status = reader.take("nodestate local status")
         until(lambda: reader.run(status).returncode == 0)
-        # tests/rpc/test_guides.py plays the rest, with Docker.
+        # tests/server/rpc/test_guides.py plays the rest, with Docker.
         assert reader.left[0] == "nodestate up -node -docker"
 
         # What `up` itself suggests first.

@@ -5,6 +5,7 @@ from typing import get_args
 import msgspec
 import pytest
 
+from nodestate.formats.secret import Secret
 from nodestate.model import command as c
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, OneTimeToken
 from nodestate.model.allocation import AllocatedResources, ReportedAllocation
@@ -29,7 +30,6 @@ from nodestate.model.variable import Variable
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.raft.entries import Envelope
 from nodestate.replication.subjects import Names
-from nodestate.secret import Secret
 from tests.build import new_state
 from tests.fsm.pooling import CURSOR
 from tests.rows import assert_rows

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from nodestate.formats.secret import Secret
 from nodestate.model.encoding import (
     MSGPACK,
     TIME_NS_MAX,
@@ -15,7 +16,6 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobType
 from nodestate.model.node import NodeEvent
 from nodestate.model.text import NO_TIME, Timestamp, format_rfc3339
-from nodestate.secret import Secret
 
 NOW_NS = 1_764_000_000 * 10**9
 DEADLINE_NS_MAX = 2**63 - 1

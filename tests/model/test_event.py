@@ -5,6 +5,7 @@ from typing import get_args
 import msgspec
 import pytest
 
+from nodestate.formats.secret import Secret
 from nodestate.model import event as e
 from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken, OneTimeToken
 from nodestate.model.admission import Admission
@@ -30,7 +31,6 @@ from nodestate.model.service import ServiceInstance, ServiceReport
 from nodestate.model.settings import StateVersion
 from nodestate.model.silence import Silence
 from nodestate.model.variable import Lease, RootKey, Variable
-from nodestate.secret import Secret
 from tests.fsm.pooling import CURSOR, SOURCE
 from tests.rows import assert_rows
 

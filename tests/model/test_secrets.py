@@ -1,12 +1,12 @@
 """Tests that secrets are redacted by the declared type of their field, and by nothing else."""
 
+from nodestate.formats.secret import Secret
 from nodestate.model.acl import ACLToken
 from nodestate.model.command import AddRestorePiece, Command, TokenWrite, UpsertTokens
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import ACLTokenUpserted, Event
 from nodestate.model.fields import fields_of, records_in, types_in
 from nodestate.model.secrets import REDACTED, redacted, without_secrets
-from nodestate.secret import Secret
 from tests.fsm.entries import N1, register, registration
 
 

@@ -165,7 +165,7 @@ def measured():
             "drains.DRAINS_PER_COMMAND_MAX",
         ):
             patch.setattr(f"nodestate.planning.{name}", 8)
-        patch.setattr("nodestate.planning.steps.RUN_RECORDS", 64)
+        patch.setattr("nodestate.model.steps.RUN_RECORDS", 64)
         return [measure(count) for count in NODE_COUNTS]
 
 

@@ -7,7 +7,6 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.calls.services import instances_of
 from nodestate.model.command import (
     EndDoubt,
     MissHeartbeats,
@@ -16,6 +15,7 @@ from nodestate.model.command import (
     UpdateServices,
 )
 from nodestate.model.node import REVISION, NodeStatus
+from nodestate.server.calls.services import instances_of
 from tests.build import SECOND_NS
 from tests.fsm.work import instance
 from tests.planning.clusters import SECRET, roomy

@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
-from nodestate.leader.broker import rank_of
 from nodestate.model.batch import Parameterized
 from nodestate.model.command import DeregisterJob
 from nodestate.model.job import JobType
@@ -19,6 +18,7 @@ from nodestate.planning.demands import demand_of
 from nodestate.planning.node_rules import step_command
 from nodestate.planning.numbers import _rank_in_batch
 from nodestate.planning.purges import awaits_purge
+from nodestate.server.leader.broker import rank_of
 from tests.build import allocation, set_version
 from tests.fsm.ruling import plan_rule, put_rule, report
 from tests.fsm.versions import around

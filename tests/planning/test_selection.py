@@ -15,6 +15,7 @@ from nodestate.jobspec.constraints import (
 )
 from nodestate.model.job import Affinity, Constraint, JobType, Spread
 from nodestate.model.node import DrainStrategy, NetworkResource, NodeStatus, Port
+from nodestate.model.steps import STEP_RECORDS
 from nodestate.planning.fleet import is_ready
 from nodestate.planning.placement import (
     SCORE_ALL_NODES_MAX,
@@ -22,7 +23,6 @@ from nodestate.planning.placement import (
     NodeSelector,
     sample_limit,
 )
-from nodestate.planning.steps import STEP_RECORDS
 from tests.planning.fleets import (
     SEED,
     allocation,

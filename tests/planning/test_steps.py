@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.planning.steps import (
+from nodestate.model.steps import (
     RUN_RECORDS,
     STEP_RECORDS,
     filtered,

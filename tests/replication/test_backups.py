@@ -20,28 +20,28 @@ import structlog
 from msgspec.structs import replace
 from pyrage import x25519
 
-from nodestate import server
-from nodestate.calls.keyring import KEYRING_FILE, Cipher
 from nodestate.cli.cluster import importing
 from nodestate.cli.cluster.snapshot_files import read_sealed_keys, read_snapshot_file
 from nodestate.client import Client
 from nodestate.config.sources import load_config
 from nodestate.errors import ConfigError, NoLeaderError, SnapshotError
+from nodestate.formats.sealing import unseal
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import lay_out
-from nodestate.logs import LogFeed
-from nodestate.metrics import MetricsRegistry
 from nodestate.replication import backups as schedule
 from nodestate.replication.backups import RETRY_S, Backups
-from nodestate.sealing import unseal
+from nodestate.replication.keyring import KEYRING_FILE, Cipher
+from nodestate.server import server
 from nodestate.storage import backups as directory
-from tests.api.restoring import file_of
+from nodestate.system.logs import LogFeed
+from nodestate.system.metrics import MetricsRegistry
 from tests.build import job_body, node_body
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META
 from tests.cluster.running import STEADY
+from tests.server.api.restoring import file_of
+from tests.server.test_server import QUICK, STARTED_S_MAX, RunningServer, quick_config
 from tests.systems import failing_directory_syncs
-from tests.test_server import QUICK, STARTED_S_MAX, RunningServer, quick_config
 from tests.waiting import soon
 
 HOUR_S = 3600

@@ -8,13 +8,13 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
-from nodestate.calls.keyring import KEYRING_FILE, Cipher, Keyring, Members
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
+from nodestate.replication.keyring import KEYRING_FILE, Cipher, Keyring, Members
 from nodestate.storage.disk import SystemDisk
 from nodestate.wire.problems import ProblemError
-from tests.api.conftest import MemoryDisk, logger_into
 from tests.fakes import FakeClock, FakeReplica, settle
 from tests.fsm.pooling import put_variable
+from tests.server.api.conftest import MemoryDisk, logger_into
 from tests.systems import failing_directory_syncs
 
 ITEMS = {"password": "secret"}

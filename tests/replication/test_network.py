@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, PeerRefusedError
+from nodestate.formats.secret import Secret, new_cluster_key
 from nodestate.local.processes import take_free_ports
 from nodestate.replication.network import (
     ADDRESSES_MAX,
@@ -19,8 +20,7 @@ from nodestate.replication.network import (
     SystemNetwork,
     TlsStream,
 )
-from nodestate.resolving import NameResolver
-from nodestate.secret import Secret, new_cluster_key
+from nodestate.system.resolving import NameResolver
 from nodestate.tls.contexts import PeerTls
 from tests.fakes import settle
 

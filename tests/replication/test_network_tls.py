@@ -16,10 +16,10 @@ import uvloop
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig, peer_dns_name
 from nodestate.errors import PeerRefusedError
+from nodestate.formats.secret import Secret, new_cluster_key
 from nodestate.raft.messages import PROTOCOL_VERSION, Hello, encode_frame
 from nodestate.replication import network as network_module
 from nodestate.replication.network import TLS_HANDSHAKES_MAX, SystemNetwork
-from nodestate.secret import Secret, new_cluster_key
 from nodestate.tls.contexts import PeerTls
 from tests.authorities import make_authority, peer_settings, server_pair, write_pair
 from tests.replication.proxies import HOST, Proxy

@@ -8,7 +8,6 @@ from base64 import b64encode
 
 import pytest
 
-from nodestate.calls.keyring import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.errors import JournalError, NoLeaderError, RequestError
 from nodestate.model.command import (
     DeleteVariable,
@@ -18,6 +17,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Accepted
 from nodestate.replication import administration
+from nodestate.replication.keyring import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.wire.problems import ProblemError
 from tests.replication.clusters import on_leader, register, until, with_cluster
 from tests.replication.test_administration import add, all_vote, set_autopilot

@@ -11,7 +11,7 @@ import uvloop
 from structlog.testing import capture_logs
 
 from nodestate.replication.network import SystemNetwork
-from nodestate.resolving import NameResolver
+from nodestate.system.resolving import NameResolver
 from tests.name_server import LOOPBACK, WAIT_S_MAX, answer_after
 from tests.replication.clusters import in_virtual_time
 

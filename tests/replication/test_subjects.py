@@ -5,6 +5,7 @@ from typing import get_args
 
 import pytest
 
+from nodestate.formats.secret import Secret
 from nodestate.fsm.machine import apply
 from nodestate.model import command as commands
 from nodestate.model.acl import ACLToken
@@ -16,7 +17,6 @@ from nodestate.model.node import NodeKey
 from nodestate.model.variable import VariableKey
 from nodestate.raft.entries import decode_body
 from nodestate.replication.subjects import Names
-from nodestate.secret import Secret
 from tests.build import allocation, job, key, new_state
 from tests.replication.written_logs import body_of, register
 

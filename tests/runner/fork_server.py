@@ -141,14 +141,14 @@ def load_ahead(arguments):
     with loading():
         find(arguments)
         if arguments[:1] == ["agent"]:
-            import_module("nodestate.server")
+            import_module("nodestate.server.server")
             import_module("nodestate.local.switches")
-            import_module("nodestate.query.expressions").prepare()
+            import_module("nodestate.languages.query.expressions").prepare()
         else:
             import_module("nodestate.client")
         if any(word.endswith(".hcl") for word in arguments):
             import_module("nodestate.cli.job.job_files")
-            import_module("nodestate.hcl.grammar")._parser()
+            import_module("nodestate.languages.hcl.grammar")._parser()
 
 
 def serve():

@@ -16,14 +16,14 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import uvloop
 
-from nodestate.api.overload import gates
 from nodestate.config.settings import peer_dns_name
 from nodestate.config.sources import dev_config
 from nodestate.local.processes import take_free_ports
-from nodestate.logs import LogFeed
 from nodestate.rpc import yamux
 from nodestate.rpc.codec import CALLS, TLS, YAMUX, encode
-from nodestate.server import serve
+from nodestate.server.api.overload import gates
+from nodestate.server.server import serve
+from nodestate.system.logs import LogFeed
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.build import NODE_ID, SECRET_ID, node_body
 from tests.waiting import DEADLINE_S, soon

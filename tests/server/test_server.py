@@ -12,8 +12,6 @@ from pathlib import Path
 import pytest
 import structlog
 
-from nodestate import server
-from nodestate.api.server import HttpListener
 from nodestate.client import ONCE, Client
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import dev_config, load_config
@@ -21,10 +19,12 @@ from nodestate.errors import ConfigError, JournalError, NodestateError
 from nodestate.fsm import machine
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import lay_out
-from nodestate.logs import LogFeed
 from nodestate.replication.rescue import JournalGuard
+from nodestate.server import server
+from nodestate.server.api.server import HttpListener
 from nodestate.storage import disk
 from nodestate.storage.identity import LostIdentityError
+from nodestate.system.logs import LogFeed
 from tests.build import NODE_ID, node_body
 from tests.cluster.running import STEADY
 

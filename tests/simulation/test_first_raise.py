@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.leader.housekeeping import VersionRaiser
+from nodestate.server.leader.housekeeping import VersionRaiser
 from nodestate.testing.simulated.cluster import simulated_cluster
 
 pytestmark = pytest.mark.slow

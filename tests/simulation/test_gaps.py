@@ -14,9 +14,9 @@ from cluster.commands.run import play_one, play_seeds
 from cluster.scenario import Scenario, decode_scenario, encode_scenario
 from cluster.scenarios.generator import GAPS, draw_scenario
 from cluster.workload import operations as ops
-from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.planning import scheduling
 from nodestate.planning.scheduling import Scheduling
+from nodestate.server.leader.blocked import BlockedEvaluations
 
 SEEDS = (13, 18, 20, 22, 24, 29, 32)
 """Together these meet every kind of entry."""

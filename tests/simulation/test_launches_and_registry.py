@@ -242,7 +242,7 @@ def test_the_simulation_finds_a_service_that_is_never_listed(monkeypatch):
     async def write_nothing(*_):
         return 1
 
-    monkeypatch.setattr("nodestate.calls.services.update", write_nothing)
+    monkeypatch.setattr("nodestate.server.calls.services.update", write_nothing)
     run = replace(RUN, at_ms=1500, server="server1", kind="service", services=("a",))
     scenario = Scenario(
         name="a service", servers=1, duration_ms=1500, has_jobs=True, operations=(run,)

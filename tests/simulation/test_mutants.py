@@ -16,7 +16,7 @@ from cluster.scenario import Scenario, Step
 from cluster.simulation.jobs import BEATS
 from cluster.workload.operations import Write
 from nodestate.errors import NodestateError
-from nodestate.leader import timers
+from nodestate.server.leader import timers
 from tests.fsm import test_plans
 from tests.fsm.work import WorkLog, register_job
 from tests.replication import test_root_keys as keys, test_schedules_log as by_hand

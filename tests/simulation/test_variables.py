@@ -18,11 +18,11 @@ from cluster.workload.operations import (
     RotateKey,
     SaveState,
 )
-from nodestate.calls.keyring import KEYRING_FILE, Cipher, Keyring
 from nodestate.errors import RequestError
-from nodestate.leader import rekeying
 from nodestate.raft.members import Configuration, MemberEntry
 from nodestate.replication.administration import Administration
+from nodestate.replication.keyring import KEYRING_FILE, Cipher, Keyring
+from nodestate.server.leader import rekeying
 from nodestate.testing.simulated.disk import MemoryDisk
 
 pytestmark = pytest.mark.slow

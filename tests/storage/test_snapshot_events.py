@@ -6,7 +6,7 @@ import errno
 
 import pytest
 
-from nodestate.event_buffer import EventBuffer
+from nodestate.changes.event_buffer import EventBuffer
 from nodestate.model.event import NodePurged
 from nodestate.model.node import Node, NodeKey
 from nodestate.storage import snapshot_events

@@ -13,9 +13,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate import log_buffer
 from nodestate.local.processes import take_free_ports, tied_group
-from nodestate.log_buffer import LogBuffer
+from nodestate.system import log_buffer
+from nodestate.system.log_buffer import LogBuffer
 from tests.real_server import HttpClient
 from tests.waiting import DEADLINE_S, WORK_DEADLINE_S, until
 

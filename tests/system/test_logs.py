@@ -9,7 +9,12 @@ import msgspec
 import pytest
 import structlog
 
-from nodestate.logs import WAITING_BYTES_MAX, Listener, LogFeed, configure_logging
+from nodestate.system.logs import (
+    WAITING_BYTES_MAX,
+    Listener,
+    LogFeed,
+    configure_logging,
+)
 from tests.fakes import Terminal
 
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from nodestate.local.processes import take_free_ports
-from nodestate.metrics import (
+from nodestate.system.metrics import (
     BUCKETS_S,
     INTERVAL_NS,
     LABELS_MAX,
@@ -17,7 +17,6 @@ from nodestate.metrics import (
     watch_loop,
 )
 from scripts.reference import DOCS
-from tests.api.working import DRIVERS, ROOM
 from tests.authorities import (
     make_authority,
     peer_settings,
@@ -28,6 +27,7 @@ from tests.authorities import (
 from tests.build import group_body, instance_body, job_body, node_body
 from tests.fakes import FakeClock
 from tests.real_server import running_server
+from tests.server.api.working import DRIVERS, ROOM
 from tests.waiting import read_until
 
 NOW_NS = 1_000_000_000_000_000_000

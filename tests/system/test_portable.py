@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from nodestate import portable
 from nodestate.agents.host.directory import replace_file
-from nodestate.portable import started_pool, writing_whole
+from nodestate.system import portable
+from nodestate.system.portable import started_pool, writing_whole
 from tests.real_server import running_server
 from tests.waiting import WORK_DEADLINE_S
 

@@ -10,7 +10,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from nodestate.cli.node.simulate_agents import FleetLoop
-from nodestate.resolving import NameResolver, ResolvingLoop
+from nodestate.system.resolving import NameResolver, ResolvingLoop
 from tests.fakes import settle
 from tests.name_server import LOOPBACK, WAIT_S_MAX, answer_after
 from tests.waiting import soon
@@ -79,7 +79,7 @@ async def test_a_look_up_is_shared_only_while_it_runs(monkeypatch, answering):
 
 async def test_abandoned_look_ups_count_towards_the_limit(monkeypatch, answering):
     asked = answer_after(monkeypatch, answering.wait)
-    monkeypatch.setattr("nodestate.resolving.LOOK_UPS_MAX", 1)
+    monkeypatch.setattr("nodestate.system.resolving.LOOK_UPS_MAX", 1)
     resolver = NameResolver()
     abandoned = asyncio.create_task(resolver.look_up("srv1.test", 1))
     await soon(lambda: asked)

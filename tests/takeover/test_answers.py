@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.calls.keyring import KEYRING_FILE
-from tests.api.conftest import running_api
+from nodestate.replication.keyring import KEYRING_FILE
 from tests.compat import deviations
 from tests.compat.comparison import ANYTHING, Expected
+from tests.server.api.conftest import running_api
 from tests.takeover.snapshots import BUSY, RECORDED, recorded
 
 SAVED_AT_NS = 1_798_223_760 * 10**9

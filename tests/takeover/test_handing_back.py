@@ -1,6 +1,6 @@
 """Tests `operator hand-back`, which writes a snapshot for going back to Nomad.
 
-Here our importer reads those snapshots; `tests/rpc` gives one to a real Nomad.
+Here our importer reads those snapshots; `tests/server/rpc` gives one to a real Nomad.
 """
 
 import gzip

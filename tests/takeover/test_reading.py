@@ -13,10 +13,10 @@ from hashlib import sha256
 
 import pytest
 
-from nodestate.calls.keyring import KEYRING_FILE, Cipher
 from nodestate.errors import SnapshotError
 from nodestate.fsm.disconnects import restore_index
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.replication.keyring import KEYRING_FILE, Cipher
 from nodestate.storage.snapshot_format import SnapshotEncoder, SnapshotMeta
 from nodestate.takeover import archive, records
 from nodestate.takeover.reading import INDEX_MARGIN, INDEX_MAX, read_snapshot

@@ -23,9 +23,9 @@ from nodestate.testing.programs import Ran
 from nodestate.testing.states import CONSISTENT, states_since
 from nodestate.testing.testbed import running_testbed
 from nodestate.wire.nodes import DrainSpec
-from tests.api.restoring import snapshot_of
 from tests.build import group_body, job_body, new_state
 from tests.local.fleets import OF_NOMAD, save_fleet
+from tests.server.api.restoring import snapshot_of
 from tests.waiting import until
 
 SHORT_TTL = {"heartbeat_ttl_s_min": 10.0}

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig, peer_dns_name
 from nodestate.errors import ConfigError, PeerRefusedError
-from nodestate.secret import Secret, new_cluster_key
+from nodestate.formats.secret import Secret, new_cluster_key
 from nodestate.tls.certificates import Pair, derived_authority, expires_at_s
 from nodestate.tls.contexts import PeerTls, certificate_expires_at_s, http_context
 from tests.authorities import (

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 import nodestate.answers
-from nodestate.api.shapes import encode
 from nodestate.model.encoding import from_json_value
+from nodestate.server.api.shapes import encode
 from nodestate.wire import ABSENT
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.work import JobWritten

@@ -14,7 +14,7 @@ import psutil
 from nodestate.clock import IdSource
 from nodestate.errors import ConfigError, system_reason
 from nodestate.model.node import Record
-from nodestate.portable import sync_directory, writing_whole
+from nodestate.system.portable import sync_directory, writing_whole
 
 
 class _Stored(Record, frozen=True, kw_only=True):

@@ -25,7 +25,7 @@ from nodestate.agents.host.tree import (
     UnsafeEntryError,
     remove_tree,
 )
-from nodestate.portable import sync_all, sync_directory
+from nodestate.system.portable import sync_all, sync_directory
 
 PAGE_BYTES: Final = 512 << 10
 """A page ends once it has this size, so it stays below twice that."""

@@ -37,7 +37,7 @@ from nodestate.agents.host.tree import (
     remove_tree,
 )
 from nodestate.errors import system_reason
-from nodestate.portable import sync_all
+from nodestate.system.portable import sync_all
 
 SPACE_USED_MAX: Final = 0.8
 INODES_USED_MAX: Final = 0.7

@@ -19,7 +19,7 @@ from nodestate.agents.host.threads import Threads
 from nodestate.agents.host.tree import SHARED, Access, Tree, hand_over
 from nodestate.clock import Clock
 from nodestate.errors import ConfigError
-from nodestate.portable import allow_open_files, sync_data, sync_directory
+from nodestate.system.portable import allow_open_files, sync_data, sync_directory
 
 OPEN_FILES: Final = 65_536
 """The limit on open files that tasks inherit, if the hard limit allows it. Nomad's systemd unit

@@ -10,7 +10,6 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from nodestate import systemd
 from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import addresses_of, exclusive_parts
@@ -45,6 +44,7 @@ from nodestate.model.allocation import CLIENT_TERMINAL, LOST, RUNNING
 from nodestate.model.conditions import CHECKS_ATTRIBUTE, DUPLICATE_AGENT
 from nodestate.model.job import JobType
 from nodestate.model.outcome import JOINING_NODE_EXISTS
+from nodestate.system import systemd
 from nodestate.wire.nodes import DiskPage, NodeWritten
 
 UPKEEP_EVERY_S: Final = 15.0

@@ -23,8 +23,8 @@ from nodestate.agents.host.templates.reads import TemplateReads
 from nodestate.agents.host.tree import Access, Tree
 from nodestate.errors import NodestateError, is_temporary
 from nodestate.jobspec.later_fields import secrets_named
+from nodestate.languages.templating import Dependency, Variable
 from nodestate.model.job import DEFAULT_NAMESPACE, Task, TaskSecret
-from nodestate.templating import Dependency, Variable
 
 MASK: Final = "[secret]"
 PIECE_LENGTH: Final = 4

@@ -19,7 +19,7 @@ from typing import IO, Final, NamedTuple
 
 from nodestate.agents.host.mounts import mount_id, mount_table
 from nodestate.errors import system_reason
-from nodestate.portable import sync_all
+from nodestate.system.portable import sync_all
 
 SHARED: Final = "alloc"
 SECRETS: Final = "secrets"

@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from nodestate.agents.host.tree import Access, Tree, UnsafeEntryError, is_among_logs
 from nodestate.errors import NodestateError
-from nodestate.portable import sync_all
+from nodestate.system.portable import sync_all
 
 UNPACKED_BYTES_MAX: Final = 100 * 10**9
 FILES_MAX: Final = 4096

@@ -11,7 +11,7 @@ from nodestate.cli.specifications import known_keys, read_block, read_specificat
 from nodestate.cli.terminal import columns, pairs
 from nodestate.client import Client, Query
 from nodestate.errors import RequestError
-from nodestate.hcl.tree import Body
+from nodestate.languages.hcl.tree import Body
 from nodestate.model.namespace import NO_LIMITS, Namespace
 
 _FORM: Final = (

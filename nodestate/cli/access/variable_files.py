@@ -3,7 +3,7 @@
 No error quotes a value, which may be a secret.
 
 This module has its own HCL parser. Nomad reads these files as HCL 1: with heredocs and Go's
-escapes, and `${…}` as plain text. Neither parser of `nodestate.hcl` reads that dialect, and their
+escapes, and `${…}` as plain text. Neither parser of `nodestate.languages.hcl` reads that dialect, and their
 errors quote the text.
 """
 
@@ -17,8 +17,8 @@ import msgspec
 from nodestate.cli.session import STANDARD_INPUT, CommandError, Session, error_prefix
 from nodestate.cli.specifications import known_keys, read_json
 from nodestate.errors import RequestError, TextError
+from nodestate.formats.texts import FILE_BYTES_MAX, place_of
 from nodestate.model.text import nomad_name
-from nodestate.texts import FILE_BYTES_MAX, place_of
 from nodestate.wire.variables import VariableShown
 
 FORMATS: Final = ("hcl", "json")

@@ -13,7 +13,7 @@ from typing import Annotated
 
 import msgspec
 
-from nodestate import __version__, systemd
+from nodestate import __version__
 from nodestate.cli.flags import Flag, boolean, switch, under
 from nodestate.cli.main import loading
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
@@ -36,6 +36,7 @@ from nodestate.config.sources import (
 )
 from nodestate.errors import ConfigError
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.system import systemd
 
 DEV_PORT_DEFAULT = 4646
 GROUPS = {
@@ -181,8 +182,8 @@ def _run_server(
 ) -> int:
     # Imported late: help, completion and usage errors do not need the server.
     with loading():
-        from nodestate import server  # noqa: PLC0415  see above
         from nodestate.local import switches  # noqa: PLC0415  see above
+        from nodestate.server import server  # noqa: PLC0415  see above
 
     parts = switches.with_switches(server.SYSTEM_PARTS, os.environ)
     return server.run(config, greet, settings, parts)

@@ -22,8 +22,8 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import counted
 from nodestate.errors import system_reason
+from nodestate.formats.texts import is_pipe
 from nodestate.model.encoding import encode_json
-from nodestate.texts import is_pipe
 
 if TYPE_CHECKING:
     from nodestate.testing.search import Result, Search

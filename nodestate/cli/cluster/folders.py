@@ -52,10 +52,10 @@ from nodestate.config.settings import (
 )
 from nodestate.config.sources import CLUSTER_SIZES
 from nodestate.errors import ConfigError
+from nodestate.formats.sealing import new_key_pair
 from nodestate.local.ending import cleaning_up_at_end
 from nodestate.model.acl import secret_digest
 from nodestate.model.text import NANOSECONDS, host_and_port
-from nodestate.sealing import new_key_pair
 from nodestate.tls import certificates
 from nodestate.tls.certificates import Authority, Subject
 

@@ -42,12 +42,12 @@ from nodestate.cli.terminal import SHORT_ID, counted, point_in_time, short_id
 from nodestate.cli.watching import LOOKS_APART_S, RETRY_S
 from nodestate.client import NOW, Client, Query, Read, Reading
 from nodestate.errors import NodestateError, ResponseError, is_temporary
+from nodestate.formats.texts import common_length
 from nodestate.model.command import AGENT_PREFIX
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.node_id import typed_digits
 from nodestate.model.text import Timestamp, format_duration
-from nodestate.texts import common_length
 from nodestate.wire.history import (
     FieldChange,
     HistoryEntry,

@@ -30,9 +30,9 @@ from nodestate.config.settings import (
     split_address,
 )
 from nodestate.config.sources import load_config
+from nodestate.formats.texts import read_text
 from nodestate.local.ending import cleaning_up_at_end
-from nodestate.portable import sync_directory
-from nodestate.texts import read_text
+from nodestate.system.portable import sync_directory
 
 ADMIN_FILE: Final = "admin.env"
 SETTINGS_FILE: Final = "server.toml"

@@ -24,10 +24,10 @@ from nodestate.cli.terminal import columns, counted, pairs, size
 from nodestate.client import Client, files
 from nodestate.client.operator import SnapshotSent
 from nodestate.errors import NodestateError, ResponseError
+from nodestate.formats.sealing import is_public_key, seal, unseal
+from nodestate.formats.texts import PIPE_READ_ONCE, is_pipe
 from nodestate.model.encoding import encode_json
 from nodestate.model.versions import SAFE_RESTORES_VERSION
-from nodestate.sealing import is_public_key, seal, unseal
-from nodestate.texts import PIPE_READ_ONCE, is_pipe
 from nodestate.wire.operator import NOT_CONSENTED
 
 if TYPE_CHECKING:
@@ -355,7 +355,7 @@ def _verify(session: Session, file: str) -> None:
     Shows what would be restored, and fails unless every variable can be
     decrypted.
     """
-    from nodestate.calls.keyring import ciphers_in  # noqa: PLC0415  slow to import
+    from nodestate.replication.keyring import ciphers_in  # noqa: PLC0415  slow to import
     from nodestate.storage.snapshots import find_misfit  # noqa: PLC0415  slow to import
     from nodestate.takeover.keystore import read_keyring  # noqa: PLC0415  slow to import
 

@@ -13,9 +13,9 @@ from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.config.settings import PEER_DOMAIN, is_name, peer_dns_name
 from nodestate.errors import ConfigError
+from nodestate.formats.secret import new_cluster_key
 from nodestate.local.ending import cleaning_up_at_end
-from nodestate.portable import writing_whole
-from nodestate.secret import new_cluster_key
+from nodestate.system.portable import writing_whole
 
 if TYPE_CHECKING:
     from nodestate.tls.certificates import Pair, Subject

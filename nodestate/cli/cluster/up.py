@@ -24,6 +24,7 @@ from nodestate.config.listening import (
     CONTAINER_VARIABLE,
     resolves_to_loopback,
 )
+from nodestate.formats.texts import PIPE_READ_ONCE, is_pipe, read_text
 from nodestate.local.access import write_token
 from nodestate.local.cluster import (
     CONFIGS,
@@ -40,7 +41,6 @@ from nodestate.local.node import NAME, local_node
 from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
 from nodestate.local.simulated import simulated_nodes
 from nodestate.model.text import parse_bool
-from nodestate.texts import PIPE_READ_ONCE, is_pipe, read_text
 
 if TYPE_CHECKING:
     from nodestate.takeover.rehearsal import Rehearsal

@@ -30,8 +30,8 @@ from nodestate.cli.session import (
     duration_flag,
 )
 from nodestate.model.text import NANOSECONDS
-from nodestate.resolving import ResolvingLoop
-from nodestate.systemd import LEFT
+from nodestate.system.resolving import ResolvingLoop
+from nodestate.system.systemd import LEFT
 from nodestate.wire.join_tokens import JoinText
 
 UNIT: Final = Path("/etc/systemd/system/nodestate-node.service")

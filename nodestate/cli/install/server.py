@@ -16,8 +16,8 @@ from nodestate.config.backup_keys import lacks_public_key, warnings_about_backup
 from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import SETTINGS, ServerConfig, environment_name, is_path
 from nodestate.config.sources import check_access, load_config
-from nodestate.systemd import NO_LEADER
-from nodestate.texts import read_text
+from nodestate.formats.texts import read_text
+from nodestate.system.systemd import NO_LEADER
 
 USER: Final = "nodestate"
 UNIT: Final = Path("/etc/systemd/system/nodestate.service")

@@ -21,7 +21,7 @@ from nodestate.agents.host.mounts import mount_table
 from nodestate.cli.flags import switch
 from nodestate.cli.session import CommandError, Session
 from nodestate.local.ending import interrupted_at_end
-from nodestate.systemd import HAS_LEADER, JOINED, NO_LEADER, REMOVED
+from nodestate.system.systemd import HAS_LEADER, JOINED, NO_LEADER, REMOVED
 
 MARK: Final = "# Written by nodestate's install command.\n"
 START_S_MAX: Final = 90

@@ -16,8 +16,8 @@ from nodestate.cli.flags import Flag
 from nodestate.cli.install.node import CONFIG
 from nodestate.cli.session import DECLARED, CommandError, Session, command
 from nodestate.client import DEFAULT_ADDRESS, Client
-from nodestate.logs import configure_logging
 from nodestate.model.text import parse_duration_ns
+from nodestate.system.logs import configure_logging
 
 
 @command(

@@ -18,7 +18,7 @@ from nodestate.cli.inventory.host_names import addresses_of
 from nodestate.cli.inventory.pinging import ping_error, reason_against_pings
 from nodestate.inventory.targets import PING, ProbePort
 from nodestate.model.node import NodeStatus
-from nodestate.portable import allow_open_files
+from nodestate.system.portable import allow_open_files
 
 CONNECT_S_MAX: Final = 2.0
 """The timeout of a connection; long enough for the system to resend a lost first packet."""

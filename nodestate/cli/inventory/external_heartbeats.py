@@ -5,8 +5,8 @@ from typing import Final
 
 from nodestate.cli.session import STANDARD_INPUT, CommandError, Session
 from nodestate.client import Client
+from nodestate.formats.texts import decode_text
 from nodestate.model.text import quoted
-from nodestate.texts import decode_text
 from nodestate.wire.nodes import ExternalHeard
 
 NAMES_BYTES_MAX: Final = 64 << 20

@@ -5,9 +5,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nodestate.calls.external_nodes import DEFAULT_DATACENTER
 from nodestate.cli.session import STANDARD_INPUT, CommandError, Session, error_prefix
 from nodestate.errors import TextError
+from nodestate.formats.texts import decode_text
 from nodestate.inventory.changes import Fields, change_for, keys_as_fields
 from nodestate.inventory.headings import KNOWN, Chosen
 from nodestate.inventory.machines import (
@@ -27,7 +27,7 @@ from nodestate.inventory.reading import (
     read_nodes,
 )
 from nodestate.model.decoding import value_at, with_keys
-from nodestate.texts import decode_text
+from nodestate.wire.external_nodes import DEFAULT_DATACENTER
 
 _READING = "Error reading nodes"
 _FLAGS = "the flags"

@@ -4,7 +4,6 @@ import shutil
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-from nodestate.calls.node_shapes import FilteredNode
 from nodestate.cli.flags import Flag, duration, switch
 from nodestate.cli.hints import FILTER_EXAMPLE
 from nodestate.cli.inventory.alerts import Alerts
@@ -27,9 +26,10 @@ from nodestate.cli.watching import until_one_ends
 from nodestate.client import Client
 from nodestate.client.following import FollowedNodes
 from nodestate.errors import NodestateError
+from nodestate.languages.query.filters import Filter, compile_filter
 from nodestate.model.node import Node
 from nodestate.model.text import quoted
-from nodestate.query.filters import Filter, compile_filter
+from nodestate.wire.node_shapes import FilteredNode
 
 SILENCE_S_MAX: Final = 60.0
 CHECKS_APART_S: Final = 1.0

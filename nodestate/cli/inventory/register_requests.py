@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.calls.external_nodes import ttl_ns_of
 from nodestate.cli.inventory.register_plan import RegisterPlan, is_external
 from nodestate.cli.node.node_lists import node_entries
 from nodestate.cli.session import Session, as_json
@@ -20,6 +19,7 @@ from nodestate.inventory.machines import NAME, TTL, Machine
 from nodestate.model.decoding import value_at, with_keys
 from nodestate.model.encoding import encode_json
 from nodestate.model.text import format_duration, quoted
+from nodestate.wire.external_nodes import ttl_ns_of
 from nodestate.wire.nodes import NodeRegistered, NodeWritten
 
 _BATCH_NODES: Final = 500  # the default of the servers' `batch_nodes_max`

@@ -43,8 +43,8 @@ from nodestate.cli.terminal import (
 )
 from nodestate.client import Client
 from nodestate.clock import in_slices
-from nodestate.cron import LOCAL
 from nodestate.errors import RequestError, ResponseError, UnreachableError
+from nodestate.languages.cron import LOCAL
 from nodestate.model.allocation import FAILED, LOST, TIMED_OUT
 from nodestate.model.batch import PAYLOAD_BYTES_MAX
 from nodestate.model.encoding import encode_json

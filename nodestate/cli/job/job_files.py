@@ -13,12 +13,18 @@ from typing import Any, Final
 
 from nodestate.cli.session import STANDARD_INPUT, Session
 from nodestate.errors import system_reason
-from nodestate.hcl.functions import Function
-from nodestate.hcl.syntax import Source
-from nodestate.hcl.values import Budget, UnsuitableError, Value, as_string, set_of
-from nodestate.hcl.variables import Inputs, joined_inputs
+from nodestate.formats.texts import FILE_BYTES_MAX, read_text
 from nodestate.jobspec.job_file import read_job_file
-from nodestate.texts import FILE_BYTES_MAX, read_text
+from nodestate.languages.hcl.functions import Function
+from nodestate.languages.hcl.syntax import Source
+from nodestate.languages.hcl.values import (
+    Budget,
+    UnsuitableError,
+    Value,
+    as_string,
+    set_of,
+)
+from nodestate.languages.hcl.variables import Inputs, joined_inputs
 from nodestate.wire.work import SubmissionSent
 
 VARIABLE_PREFIX: Final = "NOMAD_VAR_"

@@ -60,6 +60,7 @@ from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
 from nodestate.errors import NodestateError, RequestError, ResponseError
+from nodestate.formats.texts import FILE_BYTES_MAX
 from nodestate.jobspec.keys import read_keys
 from nodestate.model.allocation import RUNNING
 from nodestate.model.deployment import GroupRollout
@@ -76,8 +77,7 @@ from nodestate.model.job_diff import (
 )
 from nodestate.model.start_first import wish_of
 from nodestate.model.text import format_duration, quoted
-from nodestate.portable import writing_whole
-from nodestate.texts import FILE_BYTES_MAX
+from nodestate.system.portable import writing_whole
 from nodestate.wire.deployments import DeploymentProgress
 from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSent
 
@@ -126,7 +126,7 @@ def _init(session: Session, file: str | None = None) -> None:
         raise session.refuse("-hcl cannot be used with a file name that ends in .json")
     name = "short" if args.short else args.type
     name += ".nomad.hcl" if args.hcl or path.endswith(HCL_SUFFIXES) else ".json"
-    text = files("nodestate").joinpath("examples", name).read_text("utf-8")
+    text = files("nodestate.jobspec").joinpath("examples", name).read_text("utf-8")
     if args.short:
         text = text.replace(f'"{JobType.SERVICE}"', f'"{args.type}"')
     try:

@@ -10,7 +10,7 @@ from typing import Final
 
 from nodestate.cli.flags import Flag, Flags, UsageError
 from nodestate.errors import TextError
-from nodestate.texts import read_text
+from nodestate.formats.texts import read_text
 
 KEY_SHOWN_MAX: Final = 32
 

@@ -16,12 +16,12 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from nodestate import systemd
 from nodestate.agents.host.directory import replace_file
 from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import CLIENT_VARIABLES, CommandError, Session, error_prefix
 from nodestate.errors import ConfigError, NodestateError, is_temporary, system_reason
-from nodestate.texts import read_text, text_of
+from nodestate.formats.texts import read_text, text_of
+from nodestate.system import systemd
 from nodestate.wire.join_tokens import (
     AuthorityShown,
     JoinText,

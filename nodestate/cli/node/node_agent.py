@@ -9,7 +9,6 @@ from pathlib import Path
 
 import structlog
 
-from nodestate import systemd
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.local import local_machine
@@ -33,10 +32,11 @@ from nodestate.cli.node.own_node import announce
 from nodestate.cli.node.simulate_agents import client_for_each_server
 from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.errors import ConfigError
-from nodestate.logs import configure_logging
 from nodestate.model.holds import REBOOT_WAIT_S
 from nodestate.model.namespace import NAMESPACE_PATTERN
 from nodestate.model.text import parse_duration_ns
+from nodestate.system import systemd
+from nodestate.system.logs import configure_logging
 from nodestate.wire.join_tokens import JoinText
 
 

@@ -16,7 +16,7 @@ from nodestate.cli.specifications import (
 from nodestate.cli.terminal import columns, pairs
 from nodestate.client import Client
 from nodestate.errors import RequestError
-from nodestate.hcl.tree import Body
+from nodestate.languages.hcl.tree import Body
 from nodestate.model.decoding import value_at
 from nodestate.model.node import NodePool
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from nodestate.cli.session import STANDARD_INPUT, Session
 from nodestate.cli.specifications import Sent, labelled, read_block, read_specification
-from nodestate.hcl.tree import Body
+from nodestate.languages.hcl.tree import Body
 from nodestate.model.decoding import value_at
 from nodestate.model.node_rule import NodeRule
 

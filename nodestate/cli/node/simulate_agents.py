@@ -37,8 +37,8 @@ from nodestate.local.ending import ignoring_closed_output
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import ADOPTED, DEFAULT_POOL, Node
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
-from nodestate.portable import GC_THRESHOLDS, allow_open_files
-from nodestate.resolving import ResolverMixin
+from nodestate.system.portable import GC_THRESHOLDS, allow_open_files
+from nodestate.system.resolving import ResolverMixin
 
 LINE_EVERY_NS: Final = 1 * NANOSECONDS
 LINE_EVERY_NS_ELSEWHERE: Final = 10 * NANOSECONDS

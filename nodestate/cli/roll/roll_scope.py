@@ -7,11 +7,11 @@ from collections.abc import Set as AbstractSet
 from http import HTTPStatus
 from typing import Final
 
-from nodestate.calls.node_shapes import FilteredNode
 from nodestate.client import Query, Read
 from nodestate.client.nodes import Nodes
 from nodestate.errors import RequestError, ResponseError
-from nodestate.query.filters import compile_filter
+from nodestate.languages.query.filters import compile_filter
+from nodestate.wire.node_shapes import FilteredNode
 from nodestate.wire.nodes import NodeStub
 
 IDS_IN_FILTER_MAX: Final = 200

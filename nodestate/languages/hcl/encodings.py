@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from typing import Any, Final
 
-from nodestate.hcl.values import (
+from nodestate.languages.hcl.values import (
     VALUE_DEPTH_MAX,
     Budget,
     List,

@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from typing_extensions import override
 
-from nodestate.hcl.functions import Function, refusal
-from nodestate.hcl.syntax import (
+from nodestate.languages.hcl.functions import Function, refusal
+from nodestate.languages.hcl.syntax import (
     Argument,
     Block,
     Body,
@@ -36,7 +36,7 @@ from nodestate.hcl.syntax import (
     quoted,
     suggestion,
 )
-from nodestate.hcl.values import (
+from nodestate.languages.hcl.values import (
     PRIMITIVES,
     Budget,
     List,

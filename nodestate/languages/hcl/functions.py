@@ -20,9 +20,9 @@ from urllib.parse import quote_plus
 
 import re2  # type: ignore[import-untyped]
 
-from nodestate.hcl import encodings
-from nodestate.hcl.syntax import HclError, Span, quoted, suggestion
-from nodestate.hcl.values import (
+from nodestate.languages.hcl import encodings
+from nodestate.languages.hcl.syntax import HclError, Span, quoted, suggestion
+from nodestate.languages.hcl.values import (
     NUMBER_BITS_MAX,
     Budget,
     List,

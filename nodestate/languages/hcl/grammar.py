@@ -17,9 +17,10 @@ from lark.lexer import Lexer
 from msgspec.structs import replace
 from typing_extensions import override
 
-from nodestate.ast_race import retry_ast_race
-from nodestate.hcl.scanner import NESTING_MAX, Mode, Scanner
-from nodestate.hcl.syntax import (
+from nodestate.formats.texts import BYTE_ORDER_MARK, FILE_BYTES_MAX
+from nodestate.languages.ast_race import retry_ast_race
+from nodestate.languages.hcl.scanner import NESTING_MAX, Mode, Scanner
+from nodestate.languages.hcl.syntax import (
     Argument,
     Block,
     Body,
@@ -44,8 +45,7 @@ from nodestate.hcl.syntax import (
     TupleOf,
     quoted,
 )
-from nodestate.hcl.values import UnsuitableError, normalized, parse_number
-from nodestate.texts import BYTE_ORDER_MARK, FILE_BYTES_MAX
+from nodestate.languages.hcl.values import UnsuitableError, normalized, parse_number
 
 _CLASH: Final = (
     "The module hcl2 is not that of python-hcl2. Another package, such as Checkov's "

@@ -13,9 +13,9 @@ import msgspec
 from lark import Lark, Token, Transformer, v_args
 from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
 
-from nodestate.ast_race import retry_ast_race
 from nodestate.errors import RequestError
-from nodestate.hcl.tree import Array, Body, Item, Other, Value, place
+from nodestate.languages.ast_race import retry_ast_race
+from nodestate.languages.hcl.tree import Array, Body, Item, Other, Value, place
 
 TEXT_BYTES_MAX: Final = 64 << 10
 TEXT_WORDS_MAX: Final = 4096

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from lark import Token
 
-from nodestate.hcl.syntax import HclError, LimitError, Source, Span
+from nodestate.languages.hcl.syntax import HclError, LimitError, Source, Span
 
 TOKENS_MAX: Final = 100_000
 NESTING_MAX: Final = 48

@@ -6,11 +6,11 @@ from typing import Final
 
 from typing_extensions import override
 
-from nodestate.hcl.evaluator import Evaluator, Names, T
-from nodestate.hcl.functions import FUNCTIONS, Function
-from nodestate.hcl.grammar import parse_expression
-from nodestate.hcl.syntax import HclError, Name, Source, Span, Step
-from nodestate.hcl.values import (
+from nodestate.languages.hcl.evaluator import Evaluator, Names, T
+from nodestate.languages.hcl.functions import FUNCTIONS, Function
+from nodestate.languages.hcl.grammar import parse_expression
+from nodestate.languages.hcl.syntax import HclError, Name, Source, Span, Step
+from nodestate.languages.hcl.values import (
     VALUE_DEPTH_MAX,
     Budget,
     Map,

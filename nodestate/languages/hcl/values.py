@@ -12,7 +12,7 @@ from fractions import Fraction
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from nodestate.hcl.syntax import LimitError, Span, quoted
+from nodestate.languages.hcl.syntax import LimitError, Span, quoted
 
 STEPS_MAX: Final = 500_000
 """The maximum number of steps for one file.

@@ -5,10 +5,11 @@ from functools import partial
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from nodestate.hcl.encodings import decode_json, encode_json
-from nodestate.hcl.evaluator import Evaluator, check_labels, check_names
-from nodestate.hcl.grammar import parse_body, parse_expression
-from nodestate.hcl.syntax import (
+from nodestate.formats.texts import BYTE_ORDER_MARK
+from nodestate.languages.hcl.encodings import decode_json, encode_json
+from nodestate.languages.hcl.evaluator import Evaluator, check_labels, check_names
+from nodestate.languages.hcl.grammar import parse_body, parse_expression
+from nodestate.languages.hcl.syntax import (
     Argument,
     Block,
     Body,
@@ -20,7 +21,7 @@ from nodestate.hcl.syntax import (
     quoted,
     suggestion,
 )
-from nodestate.hcl.values import (
+from nodestate.languages.hcl.values import (
     ANY,
     NUMBER,
     STRING,
@@ -33,7 +34,6 @@ from nodestate.hcl.values import (
     convert,
     type_of,
 )
-from nodestate.texts import BYTE_ORDER_MARK
 
 DECLARATIONS: Final = ("variable", "variables", "locals")
 

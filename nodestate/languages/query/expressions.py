@@ -12,9 +12,9 @@ import msgspec
 from lark import Lark, Token, Transformer, v_args
 from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
 
-from nodestate.ast_race import retry_ast_race
 from nodestate.errors import RequestError
-from nodestate.query.tree import (
+from nodestate.languages.ast_race import retry_ast_race
+from nodestate.languages.query.tree import (
     AllOf,
     AnyOf,
     Each,

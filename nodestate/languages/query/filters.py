@@ -33,8 +33,7 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
-from nodestate.model.text import SHOWN_MAX, Timestamp, format_rfc3339, parse_bool
-from nodestate.query.tree import (
+from nodestate.languages.query.tree import (
     AllOf,
     AnyOf,
     Each,
@@ -43,6 +42,7 @@ from nodestate.query.tree import (
     MatchOperator,
     Negated,
 )
+from nodestate.model.text import SHOWN_MAX, Timestamp, format_rfc3339, parse_bool
 
 # Selectors: paths into a record. Names and types come from the record's class, so a new
 # field can be filtered on with no change here.
@@ -328,7 +328,7 @@ def records_per_step(text: str) -> int:
 @lru_cache(maxsize=FILTERS_KEPT_MAX)
 def compile_filter(text: str, record: type[msgspec.Struct]) -> Filter:
     """Compile a filter for a record type, or raise `RequestError`."""
-    from nodestate.query.expressions import parse_expression  # noqa: PLC0415  a large parser
+    from nodestate.languages.query.expressions import parse_expression  # noqa: PLC0415  a large parser
 
     if not text.isprintable() and any("\ud800" <= one <= "\udfff" for one in text):
         raise RequestError("expression is not valid Unicode")

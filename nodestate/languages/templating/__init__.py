@@ -20,8 +20,8 @@ Invariants:
   cause, types and names from the template, and never a value: any value may be a secret.
 """
 
-from nodestate.templating.limits import TemplateError
-from nodestate.templating.records import (
+from nodestate.languages.templating.limits import TemplateError
+from nodestate.languages.templating.records import (
     Dependency,
     Rendering,
     Service,
@@ -31,8 +31,8 @@ from nodestate.templating.records import (
     Variable,
     VariableMetadata,
 )
-from nodestate.templating.rendering import FUNCTIONS, render
-from nodestate.templating.syntax import Template, parse
+from nodestate.languages.templating.rendering import FUNCTIONS, render
+from nodestate.languages.templating.syntax import Template, parse
 
 __all__ = [
     "FUNCTIONS",

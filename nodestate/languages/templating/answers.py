@@ -13,12 +13,11 @@ from typing import Any, Final
 import msgspec
 from typing_extensions import override
 
-from nodestate.model.text import parse_duration_ns, parse_rfc3339
-from nodestate.templating.printing import date_of
-from nodestate.templating.rendering import check_calls, render_value
-from nodestate.templating.sprig import SPRIG
-from nodestate.templating.syntax import Template, parse
-from nodestate.templating.values import (
+from nodestate.languages.templating.printing import date_of
+from nodestate.languages.templating.rendering import check_calls, render_value
+from nodestate.languages.templating.sprig import SPRIG
+from nodestate.languages.templating.syntax import Template, parse
+from nodestate.languages.templating.values import (
     ANY_LIST,
     ANY_MAP,
     NIL,
@@ -29,6 +28,7 @@ from nodestate.templating.values import (
     Slice,
     encoded,
 )
+from nodestate.model.text import parse_duration_ns, parse_rfc3339
 
 STEPS_MAX: Final = 50_000_000
 """The budget of a rendering. It is larger than a task's, since a list may hold every allocation."""

@@ -4,9 +4,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from nodestate.templating.limits import Budget, EvaluationError
-from nodestate.templating.records import Dependency, SilenceRule
-from nodestate.templating.values import (
+from nodestate.languages.templating.limits import Budget, EvaluationError
+from nodestate.languages.templating.records import Dependency, SilenceRule
+from nodestate.languages.templating.values import (
     ANY_LIST,
     ANY_MAP,
     STRINGS,

@@ -13,14 +13,13 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
-from nodestate.model.text import parse_bool
-from nodestate.templating import patterns
-from nodestate.templating.calls import ANY, INT, STRING, Context, Function
-from nodestate.templating.json_text import from_json, to_json
-from nodestate.templating.limits import EvaluationError, check_size
-from nodestate.templating.objects import sorted_pairs
-from nodestate.templating.printing import NO_VALUE, sprint, sprintf, sprintln
-from nodestate.templating.values import (
+from nodestate.languages.templating import patterns
+from nodestate.languages.templating.calls import ANY, INT, STRING, Context, Function
+from nodestate.languages.templating.json_text import from_json, to_json
+from nodestate.languages.templating.limits import EvaluationError, check_size
+from nodestate.languages.templating.objects import sorted_pairs
+from nodestate.languages.templating.printing import NO_VALUE, sprint, sprintf, sprintln
+from nodestate.languages.templating.values import (
     ANY_LIST,
     ANY_MAP,
     STRINGS,
@@ -41,6 +40,7 @@ from nodestate.templating.values import (
     type_of,
     wrong_type,
 )
+from nodestate.model.text import parse_bool
 
 _SPACES: Final = "\t\n\v\f\r \x85\xa0\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(
     map(chr, range(0x2000, 0x200B))

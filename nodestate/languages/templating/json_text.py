@@ -5,9 +5,9 @@ import math
 import re
 from typing import Any, Final
 
-from nodestate.templating.limits import Budget, EvaluationError
-from nodestate.templating.printing import date_of, shortest
-from nodestate.templating.values import (
+from nodestate.languages.templating.limits import Budget, EvaluationError
+from nodestate.languages.templating.printing import date_of, shortest
+from nodestate.languages.templating.values import (
     ANY_LIST,
     ANY_MAP,
     ITEM,

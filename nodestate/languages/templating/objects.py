@@ -7,15 +7,15 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.templating.calls import ANY, STRING, Context, Function
-from nodestate.templating.limits import (
+from nodestate.languages.templating.calls import ANY, STRING, Context, Function
+from nodestate.languages.templating.limits import (
     DEPENDENCIES_MAX,
     DEPENDENCY_BYTES_MAX,
     EvaluationError,
     LimitError,
 )
-from nodestate.templating.printing import date_of
-from nodestate.templating.records import (
+from nodestate.languages.templating.printing import date_of
+from nodestate.languages.templating.records import (
     Dependency,
     Service,
     ServiceName,
@@ -24,7 +24,7 @@ from nodestate.templating.records import (
     Variable,
     VariableMetadata,
 )
-from nodestate.templating.values import (
+from nodestate.languages.templating.values import (
     ANY_LIST,
     ANY_MAP,
     ITEM,

@@ -9,14 +9,14 @@ from typing import Any, Final
 
 import re2  # type: ignore[import-untyped]  # its wheel has no stubs
 
-from nodestate.templating.calls import Context
-from nodestate.templating.limits import (
+from nodestate.languages.templating.calls import Context
+from nodestate.languages.templating.limits import (
     PATTERN_BYTES_MAX,
     PATTERN_MEMORY_BYTES_MAX,
     EvaluationError,
     LimitError,
 )
-from nodestate.templating.values import decoded, encoded
+from nodestate.languages.templating.values import decoded, encoded
 
 _STEPS_OF_CLASS: Final = 1000
 _STEPS_OF_COMPILING: Final = 500

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
-from nodestate.templating.limits import Budget, EvaluationError
-from nodestate.templating.values import (
+from nodestate.languages.templating.limits import Budget, EvaluationError
+from nodestate.languages.templating.values import (
     NIL,
     Channel,
     Duration,

@@ -3,20 +3,24 @@
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal
 
-from nodestate.templating.calls import Context
-from nodestate.templating.functions import LIBRARY
-from nodestate.templating.limits import (
+from nodestate.languages.templating.calls import Context
+from nodestate.languages.templating.functions import LIBRARY
+from nodestate.languages.templating.limits import (
     Budget,
     EvaluationError,
     LimitError,
     TemplateError,
     check_size,
 )
-from nodestate.templating.objects import METHODS, OBJECT_FUNCTIONS, sorted_pairs
-from nodestate.templating.printing import shown
-from nodestate.templating.records import Dependency, Rendering, SilenceRule
-from nodestate.templating.sprig import SPRIG
-from nodestate.templating.syntax import (
+from nodestate.languages.templating.objects import (
+    METHODS,
+    OBJECT_FUNCTIONS,
+    sorted_pairs,
+)
+from nodestate.languages.templating.printing import shown
+from nodestate.languages.templating.records import Dependency, Rendering, SilenceRule
+from nodestate.languages.templating.sprig import SPRIG
+from nodestate.languages.templating.syntax import (
     Body,
     Choice,
     Constant,
@@ -29,7 +33,7 @@ from nodestate.templating.syntax import (
     Template,
     Text,
 )
-from nodestate.templating.values import (
+from nodestate.languages.templating.values import (
     Channel,
     Map,
     Record,

@@ -11,11 +11,11 @@ from contextlib import suppress
 from functools import partial, reduce
 from typing import Any, Final
 
-from nodestate.templating.calls import ANY, INT, STRING, Context, Function
-from nodestate.templating.functions import LIBRARY, of_text, signed
-from nodestate.templating.limits import EvaluationError, check_size
-from nodestate.templating.printing import sprint, sprintf
-from nodestate.templating.values import (
+from nodestate.languages.templating.calls import ANY, INT, STRING, Context, Function
+from nodestate.languages.templating.functions import LIBRARY, of_text, signed
+from nodestate.languages.templating.limits import EvaluationError, check_size
+from nodestate.languages.templating.printing import sprint, sprintf
+from nodestate.languages.templating.values import (
     ANY_LIST,
     Int64,
     NanoTime,

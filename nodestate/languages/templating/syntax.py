@@ -5,15 +5,15 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct
 
-from nodestate.templating.limits import (
+from nodestate.languages.templating.limits import (
     NESTING_MAX,
     TEMPLATE_BYTES_MAX,
     TOKENS_MAX,
     WORD_CHARACTERS_MAX,
     TemplateError,
 )
-from nodestate.templating.tokens import Token, number_of, string_of, tokens
-from nodestate.templating.values import encoded
+from nodestate.languages.templating.tokens import Token, number_of, string_of, tokens
+from nodestate.languages.templating.values import encoded
 
 _CONSTANTS: Final = {"true": True, "false": False, "nil": None}
 _KEYWORDS: Final = frozenset(

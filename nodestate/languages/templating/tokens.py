@@ -5,8 +5,8 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from nodestate.templating.limits import WORD_CHARACTERS_MAX, TemplateError
-from nodestate.templating.values import encoded
+from nodestate.languages.templating.limits import WORD_CHARACTERS_MAX, TemplateError
+from nodestate.languages.templating.values import encoded
 
 _SPACE: Final = " \t\r\n"
 _SPACES: Final = re.compile(r"[ \t\r\n]*")

@@ -6,7 +6,7 @@ A string is `bytes`, because Go counts, cuts and compares bytes. `None` is nil, 
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from nodestate.templating.limits import EvaluationError
+from nodestate.languages.templating.limits import EvaluationError
 
 STRINGS: Final = "[]string"
 TAGS: Final = "dependency.ServiceTags"

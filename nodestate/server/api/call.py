@@ -20,12 +20,33 @@ from multidict import istr
 from typing_extensions import override
 
 from nodestate.acl.permissions import Identity
-from nodestate.api import request as api_request
-from nodestate.api.connections import Connection
-from nodestate.api.event_lines import EventLines
-from nodestate.api.kept_filters import KeptFilters
-from nodestate.api.list_changes import ListChanges, ReaderQueues
-from nodestate.api.lists import (
+from nodestate.changes.observers import Observer
+from nodestate.changes.watch import WatchKey
+from nodestate.clock import take_turn
+from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.acl import permit_of
+from nodestate.fsm.keys import job_key
+from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, JOBS, NODES, State
+from nodestate.fsm.tables import Change
+from nodestate.languages.query.filters import (
+    SHORT_FILTER_CHARACTERS_MAX,
+    Filter,
+    compile_filter,
+    records_per_step,
+)
+from nodestate.languages.query.paging import parse_per_page
+from nodestate.model.command import Command, Permit, RegisterNodes, SetConditions
+from nodestate.model.decoding import to_struct
+from nodestate.model.job import Job, JobKey
+from nodestate.model.node import NodeKey
+from nodestate.model.outcome import Accepted, IdempotencyKey
+from nodestate.model.text import NO_TIME, excerpt
+from nodestate.server.api import request as api_request
+from nodestate.server.api.connections import Connection
+from nodestate.server.api.event_lines import EventLines
+from nodestate.server.api.kept_filters import KeptFilters
+from nodestate.server.api.list_changes import ListChanges, ReaderQueues
+from nodestate.server.api.lists import (
     AllocationCache,
     Lists,
     RecordCache,
@@ -33,53 +54,37 @@ from nodestate.api.lists import (
     encode_parts,
     joined,
 )
-from nodestate.api.overload.gates import Gate
-from nodestate.api.problems import EMPTY_BODY
-from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, Reply
-from nodestate.api.request import STALE_QUERIES
-from nodestate.api.shapes import (
+from nodestate.server.api.overload.gates import Gate
+from nodestate.server.api.problems import EMPTY_BODY
+from nodestate.server.api.replies import JSON_TYPE, TEXT_TYPE, Body, Reply
+from nodestate.server.api.request import STALE_QUERIES
+from nodestate.server.api.shapes import (
     encode,
     join_pretty_list,
     prettify,
     prettify_part,
 )
-from nodestate.api.sharing import Readers, SharedList, SharedWork
-from nodestate.api.view import Sees, View
-from nodestate.calls.authorization import make_fresh
-from nodestate.calls.caller import Backend, Caller
-from nodestate.calls.changes import FIRST_INDEX, Interest
-from nodestate.calls.options import ALL_NAMESPACES, STALE_READ, Query, ReadOptions
-from nodestate.calls.permissions import Need
-from nodestate.calls.problems import too_many
-from nodestate.calls.waiting import (
+from nodestate.server.api.sharing import Readers, SharedList, SharedWork
+from nodestate.server.api.view import Sees, View
+from nodestate.server.calls.authorization import make_fresh
+from nodestate.server.calls.caller import Backend, Caller
+from nodestate.server.calls.changes import FIRST_INDEX, Interest
+from nodestate.server.calls.options import (
+    ALL_NAMESPACES,
+    STALE_READ,
+    Query,
+    ReadOptions,
+)
+from nodestate.server.calls.permissions import Need
+from nodestate.server.calls.problems import too_many
+from nodestate.server.calls.waiting import (
     is_fresh,
     is_recovered,
     wait_for_news,
     wait_until_fresh,
     wait_until_past,
 )
-from nodestate.clock import take_turn
-from nodestate.errors import PermissionDeniedError, RequestError
-from nodestate.fsm.acl import permit_of
-from nodestate.fsm.keys import job_key
-from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, JOBS, NODES, State
-from nodestate.fsm.tables import Change
-from nodestate.model.command import Command, Permit, RegisterNodes, SetConditions
-from nodestate.model.decoding import to_struct
-from nodestate.model.job import Job, JobKey
-from nodestate.model.node import NodeKey
-from nodestate.model.outcome import Accepted, IdempotencyKey
-from nodestate.model.text import NO_TIME, excerpt
-from nodestate.observers import Observer
-from nodestate.query.filters import (
-    SHORT_FILTER_CHARACTERS_MAX,
-    Filter,
-    compile_filter,
-    records_per_step,
-)
-from nodestate.query.paging import parse_per_page
 from nodestate.tls.contexts import Holder, holder_of
-from nodestate.watch import WatchKey
 from nodestate.wire.nodes import REQUIRE_LEADER_HEADER
 from nodestate.wire.problems import Problem, ProblemError
 

@@ -20,21 +20,21 @@ from aiohttp.http import RawRequestMessage
 from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
-from nodestate.api.overload.absence import Absence, RequestAge
-from nodestate.api.overload.arrivals import Arrivals, RequestGates
-from nodestate.api.overload.gates import WAITED_TOO_LONG
-from nodestate.api.problems import HEADERS_MAX
-from nodestate.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
-from nodestate.calls.sockets import (
+from nodestate.clock import Timer
+from nodestate.config.settings import ServerConfig
+from nodestate.errors import drop_tracebacks
+from nodestate.server.api.overload.absence import Absence, RequestAge
+from nodestate.server.api.overload.arrivals import Arrivals, RequestGates
+from nodestate.server.api.overload.gates import WAITED_TOO_LONG
+from nodestate.server.api.problems import HEADERS_MAX
+from nodestate.server.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
+from nodestate.server.calls.sockets import (
     address_of,
     counted_address,
     is_for_client,
     most_with_clients,
 )
-from nodestate.clock import Timer
-from nodestate.config.settings import ServerConfig
-from nodestate.errors import drop_tracebacks
-from nodestate.portable import acknowledge_now
+from nodestate.system.portable import acknowledge_now
 
 JudgeMalformed = Callable[[BaseException | None], tuple[Reply, int]]
 """Returns the reply to a request that the parser refused, and the time in Unix seconds."""

@@ -12,17 +12,17 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.api.call import HttpCall, contact_lines, list_body, read_list
-from nodestate.api.list_changes import ListChanges
-from nodestate.api.lists import Selection, encode_parts
-from nodestate.api.replies import JSON_TYPE, Body, Reply
-from nodestate.api.route import Header
-from nodestate.api.view import View
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.waiting import wait_until_linearizable
 from nodestate.errors import RequestError
 from nodestate.model.encoding import encode_json
 from nodestate.model.text import excerpt, parse_duration_ns
+from nodestate.server.api.call import HttpCall, contact_lines, list_body, read_list
+from nodestate.server.api.list_changes import ListChanges
+from nodestate.server.api.lists import Selection, encode_parts
+from nodestate.server.api.replies import JSON_TYPE, Body, Reply
+from nodestate.server.api.route import Header
+from nodestate.server.api.view import View
+from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.waiting import wait_until_linearizable
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
 FIRST: Final = "0"

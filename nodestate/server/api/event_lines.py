@@ -10,13 +10,8 @@ import msgspec
 from nodestate.acl.namespace_ages import NamespaceAges
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import READ_JOB
-from nodestate.api.shapes import encode
-from nodestate.api.view import Topic, View
-from nodestate.api.views import VIEWS
-from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.calls.permissions import Need
+from nodestate.changes.event_buffer import Gap, Recorded
 from nodestate.errors import RequestError
-from nodestate.event_buffer import Gap, Recorded
 from nodestate.fsm.nodes import availability
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
@@ -32,6 +27,11 @@ from nodestate.model.event import (
 )
 from nodestate.model.node import Availability
 from nodestate.model.text import LONG_SHOWN_MAX, Timestamp
+from nodestate.server.api.shapes import encode
+from nodestate.server.api.view import Topic, View
+from nodestate.server.api.views import VIEWS
+from nodestate.server.calls.options import ALL_NAMESPACES
+from nodestate.server.calls.permissions import Need
 from nodestate.wire import ABSENT
 from nodestate.wire.events import EntryDetails, EventsStreamed, GapShown, StreamedEvent
 

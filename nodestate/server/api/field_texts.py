@@ -10,7 +10,7 @@ from functools import cache
 from itertools import pairwise
 from typing import Final
 
-from nodestate.ast_race import retry_ast_race
+from nodestate.languages.ast_race import retry_ast_race
 from nodestate.model.node import DrainStrategy, Node
 from nodestate.wire.nodes import (
     DrainSent,

@@ -6,18 +6,18 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.api.route import Parameter
-from nodestate.api.shapes import (
-    encode,
-    encode_allocation_stub,
-)
-from nodestate.calls.node_shapes import FilteredNode, amounts
 from nodestate.errors import RequestError
 from nodestate.fsm.capacity import NO_USAGE, Usage, claim_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node
 from nodestate.model.node_meta import NOTHING_APPLIED, AppliedMeta
 from nodestate.model.text import excerpt
+from nodestate.server.api.route import Parameter
+from nodestate.server.api.shapes import (
+    encode,
+    encode_allocation_stub,
+)
+from nodestate.wire.node_shapes import FilteredNode, amounts
 from nodestate.wire.nodes import APPLIED_KEYS
 from nodestate.wire.work import AllocationStub
 

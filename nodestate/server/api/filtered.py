@@ -7,14 +7,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
 from nodestate.acl.rules import TokenStub
-from nodestate.api.shapes import (
-    describe_pool,
-    shown_allocated,
-    shown_failures,
-    shown_metric,
-    with_messages,
-)
-from nodestate.calls.node_shapes import amounts
 from nodestate.fsm.capacity import claim_of
 from nodestate.model.allocation import (
     Allocation,
@@ -25,6 +17,14 @@ from nodestate.model.allocation import (
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary
 from nodestate.model.node import LegacyResources
+from nodestate.server.api.shapes import (
+    describe_pool,
+    shown_allocated,
+    shown_failures,
+    shown_metric,
+    with_messages,
+)
+from nodestate.wire.node_shapes import amounts
 from nodestate.wire.nodes import Amounts, PoolShown
 from nodestate.wire.work import TaskStateShown
 

@@ -8,19 +8,19 @@ from typing import Final
 from aiohttp import web
 from multidict import istr
 
-from nodestate.api.call import (
+from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
+from nodestate.server.api.call import (
     HttpBackend,
     HttpCall,
 )
-from nodestate.api.connections import Connection
-from nodestate.api.rates import RequestRates
-from nodestate.api.replies import Reply
-from nodestate.api.request import IDEMPOTENCY_KEY
-from nodestate.api.route import Route
-from nodestate.calls.audit import Audit, Entry, key_digest
-from nodestate.calls.caller import caller_of, client_of
-from nodestate.calls.permissions import NODE_SECRET
-from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
+from nodestate.server.api.connections import Connection
+from nodestate.server.api.rates import RequestRates
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import IDEMPOTENCY_KEY
+from nodestate.server.api.route import Route
+from nodestate.server.calls.audit import Audit, Entry, key_digest
+from nodestate.server.calls.caller import caller_of, client_of
+from nodestate.server.calls.permissions import NODE_SECRET
 from nodestate.wire.problems import ProblemError
 
 NO_ROUTE: Final = "none"

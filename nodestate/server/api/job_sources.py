@@ -2,15 +2,15 @@
 
 from typing import Final
 
-from nodestate.api.call import HttpCall, begin_read, read_job_record, text_reply
-from nodestate.api.replies import Reply
-from nodestate.api.request import BODY_LENGTH
-from nodestate.api.shapes import encode
-from nodestate.calls.problems import too_large
 from nodestate.errors import RequestError
+from nodestate.formats.secret import Secret
 from nodestate.jobspec.rules import check_counts
 from nodestate.model.job import JobKey, JobSource, version_key
-from nodestate.secret import Secret
+from nodestate.server.api.call import HttpCall, begin_read, read_job_record, text_reply
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import BODY_LENGTH
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.problems import too_large
 from nodestate.wire.work import JobSent, JobSubmission, SubmissionSent
 
 SOURCE_BYTES_MAX: Final = 1_000_000

@@ -10,10 +10,10 @@ from collections import OrderedDict
 from itertools import islice
 from typing import Any, Final
 
-from nodestate.api.lists import Selection, short_rows_max
-from nodestate.api.view import View
-from nodestate.calls.changes import ChangeLogs
 from nodestate.clock import Clock, Pace
+from nodestate.server.api.lists import Selection, short_rows_max
+from nodestate.server.api.view import View
+from nodestate.server.calls.changes import ChangeLogs
 
 FILTER_BYTES_MAX: Final = 16 << 20
 """The maximum size of the filter cache: enough for two million keys, or for 20,000 filters with few

@@ -11,15 +11,15 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Any
 
-from nodestate.api.lists import SLICE_NODES, Selection
-from nodestate.api.sharing import SharedWork
-from nodestate.api.view import View
-from nodestate.calls.caller import Caller
-from nodestate.calls.changes import Changed
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.waiting import wait_until
+from nodestate.changes.watch import WatchKey
 from nodestate.clock import Pace, take_turn
-from nodestate.watch import WatchKey
+from nodestate.server.api.lists import SLICE_NODES, Selection
+from nodestate.server.api.sharing import SharedWork
+from nodestate.server.api.view import View
+from nodestate.server.calls.caller import Caller
+from nodestate.server.calls.changes import Changed
+from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.waiting import wait_until
 
 
 @dataclass(frozen=True, slots=True)

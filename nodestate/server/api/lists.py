@@ -15,24 +15,24 @@ from weakref import WeakValueDictionary
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.api.replies import Body
-from nodestate.api.shapes import (
+from nodestate.changes.watch import WatchKey, prefix_key, table_key
+from nodestate.clock import Clock, Pace, in_slices, take_turn
+from nodestate.fsm.indexes import ByCreation
+from nodestate.fsm.state import ALLOCATIONS, State
+from nodestate.languages.query.paging import positions_from
+from nodestate.model.allocation import Allocation
+from nodestate.model.job import Job, JobKey, JobVersionKey, job_text
+from nodestate.model.steps import Steps, mapped
+from nodestate.server.api.replies import Body
+from nodestate.server.api.shapes import (
     encode_allocation,
     encode_job_of_allocation,
     join_list,
     with_task_ports,
 )
-from nodestate.api.sharing import SharedLists
-from nodestate.api.view import IsSeen, Rows, View
-from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.clock import Clock, Pace, in_slices, take_turn
-from nodestate.fsm.indexes import ByCreation
-from nodestate.fsm.state import ALLOCATIONS, State
-from nodestate.model.allocation import Allocation
-from nodestate.model.job import Job, JobKey, JobVersionKey, job_text
-from nodestate.planning.steps import Steps, mapped
-from nodestate.query.paging import positions_from
-from nodestate.watch import WatchKey, prefix_key, table_key
+from nodestate.server.api.sharing import SharedLists
+from nodestate.server.api.view import IsSeen, Rows, View
+from nodestate.server.calls.options import ALL_NAMESPACES
 
 SLICE_NODES: Final = 128
 """Records that are handled between two checks whether to yield to the event loop."""

@@ -4,11 +4,11 @@ from hashlib import sha256
 from typing import Final
 from uuid import UUID
 
-from nodestate.api.call import HttpCall
-from nodestate.api.request import read_flag
 from nodestate.errors import RequestError
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 from nodestate.model.variable import VariableLock
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.request import read_flag
 from nodestate.wire.variables import LockSent
 
 ACQUIRE: Final = "lock-acquire"

@@ -11,29 +11,34 @@ from aiohttp.hdrs import ORIGIN
 from aiohttp.http_exceptions import BadHttpMethod
 from multidict import istr
 
-from nodestate.api.call import (
+from nodestate.errors import NodestateError, NoLeaderError
+from nodestate.server.api.call import (
     HttpBackend,
     HttpCall,
     permits_at_once,
     problem_reply,
     wait_for_turn_to_parse,
 )
-from nodestate.api.connections import header_lines
-from nodestate.api.guards import NO_ROUTE, X_REQUEST_ID, Guards
-from nodestate.api.origins import OriginCheck
-from nodestate.api.overload.gates import Gate
-from nodestate.api.overload.request_kinds import OTHERS, RequestKind, kind_of, places_of
-from nodestate.api.problems import malformed, no_such_path, wrong_method
-from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
-from nodestate.api.request import REPLAYED, parse_query
-from nodestate.api.route import Route
-from nodestate.api.routes import Match, RouteTable
-from nodestate.api.warnings import SCHEDULED_ROUTES, warn_of_pause, warning_lines
-from nodestate.api.web import WebPage
-from nodestate.calls.authorization import authorize
-from nodestate.calls.options import NO_QUERY, Query
-from nodestate.calls.problems import INTERNAL, problem_of
-from nodestate.errors import NodestateError, NoLeaderError
+from nodestate.server.api.connections import header_lines
+from nodestate.server.api.guards import NO_ROUTE, X_REQUEST_ID, Guards
+from nodestate.server.api.origins import OriginCheck
+from nodestate.server.api.overload.gates import Gate
+from nodestate.server.api.overload.request_kinds import (
+    OTHERS,
+    RequestKind,
+    kind_of,
+    places_of,
+)
+from nodestate.server.api.problems import malformed, no_such_path, wrong_method
+from nodestate.server.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
+from nodestate.server.api.request import REPLAYED, parse_query
+from nodestate.server.api.route import Route
+from nodestate.server.api.routes import Match, RouteTable
+from nodestate.server.api.warnings import SCHEDULED_ROUTES, warn_of_pause, warning_lines
+from nodestate.server.api.web import WebPage
+from nodestate.server.calls.authorization import authorize
+from nodestate.server.calls.options import NO_QUERY, Query
+from nodestate.server.calls.problems import INTERNAL, problem_of
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
 from nodestate.wire.problems import Problem
 

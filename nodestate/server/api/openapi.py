@@ -10,9 +10,13 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from nodestate import __version__
-from nodestate.api.field_texts import field_texts
-from nodestate.api.fields import ALLOCATED
-from nodestate.api.route import (
+from nodestate.formats.secret import Secret
+from nodestate.model.fields import types_in
+from nodestate.model.job import Job, MigrateStrategy, ReschedulePolicy
+from nodestate.model.text import Timestamp
+from nodestate.server.api.field_texts import field_texts
+from nodestate.server.api.fields import ALLOCATED
+from nodestate.server.api.route import (
     BLOCKING,
     BOOLEAN,
     FILE,
@@ -30,10 +34,6 @@ from nodestate.api.route import (
     Schema,
     integer,
 )
-from nodestate.model.fields import types_in
-from nodestate.model.job import Job, MigrateStrategy, ReschedulePolicy
-from nodestate.model.text import Timestamp
-from nodestate.secret import Secret
 from nodestate.wire import MAY_BE_ABSENT
 from nodestate.wire.nodes import (
     APPLIED_KEYS,

@@ -21,9 +21,9 @@ from aiohttp import web
 from aiohttp.hdrs import ACCEPT_LANGUAGE, HOST, ORIGIN, REFERER, UPGRADE, USER_AGENT
 from multidict import istr
 
-from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.model.text import SHOWN_MAX
+from nodestate.server.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
 from nodestate.wire.problems import Problem
 
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})

@@ -1,4 +1,4 @@
-"""The process in which a server parses job files: `python -m nodestate.api.parse_worker`.
+"""The process in which a server parses job files: `python -m nodestate.server.api.parse_worker`.
 
 It reads a `ParseSent` from each line of standard input, and answers with a line of JSON: the job,
 or the text of an error. It ends when its input does. The HCL evaluator limits its
@@ -15,11 +15,11 @@ from typing import Final
 import msgspec
 
 from nodestate.clock import SystemIdSource
-from nodestate.hcl.functions import Function
-from nodestate.hcl.syntax import HclError, Source
-from nodestate.hcl.variables import Inputs
 from nodestate.jobspec.canonical import canonicalize
 from nodestate.jobspec.job_file import read_job_file
+from nodestate.languages.hcl.functions import Function
+from nodestate.languages.hcl.syntax import HclError, Source
+from nodestate.languages.hcl.variables import Inputs
 from nodestate.wire.job_files import ParseSent
 
 PARSE_S_MAX: Final = 20

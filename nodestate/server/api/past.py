@@ -12,11 +12,6 @@ from typing import Any, Final, cast
 from msgspec.structs import replace
 
 from nodestate.acl.namespace_ages import ages_for
-from nodestate.api import request
-from nodestate.api.call import HttpCall, begin_read
-from nodestate.api.replies import Reply
-from nodestate.api.route import TEXT, Header, Parameter, Route, integer
-from nodestate.calls.options import Query
 from nodestate.clock import Pace
 from nodestate.errors import HistoryError, RequestError, TrimmedHistoryError
 from nodestate.fsm.state import State
@@ -25,6 +20,11 @@ from nodestate.history.reading import Timeline, When, reading
 from nodestate.history.recorder import History
 from nodestate.interfaces import StateView
 from nodestate.model.text import parse_rfc3339
+from nodestate.server.api import request
+from nodestate.server.api.call import HttpCall, begin_read
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import TEXT, Header, Parameter, Route, integer
+from nodestate.server.calls.options import Query
 from nodestate.wire.history import AT_INDEX_HEADER
 from nodestate.wire.problems import Problem, ProblemError
 

@@ -11,9 +11,9 @@ from collections import OrderedDict
 from math import ceil
 from typing import Final
 
-from nodestate.api.connections import Connection
 from nodestate.clock import Clock
 from nodestate.config.settings import ServerConfig
+from nodestate.server.api.connections import Connection
 from nodestate.wire.problems import Problem
 
 BURST_S: Final = 2.0

@@ -10,22 +10,22 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB, Capability
-from nodestate.api import request
-from nodestate.api.call import HttpCall, read, select_page
-from nodestate.api.lists import Creation, Selection
-from nodestate.api.route import flag
-from nodestate.calls.authorization import authorize_if
-from nodestate.calls.options import Query, ReadOptions
+from nodestate.changes.watch import record_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.keys import job_allocations_key, job_evaluations_key
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
+from nodestate.languages.query.paging import parse_record_token
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node_id import record_id_prefix
-from nodestate.query.paging import parse_record_token
-from nodestate.watch import record_key
+from nodestate.server.api import request
+from nodestate.server.api.call import HttpCall, read, select_page
+from nodestate.server.api.lists import Creation, Selection
+from nodestate.server.api.route import flag
+from nodestate.server.calls.authorization import authorize_if
+from nodestate.server.calls.options import Query, ReadOptions
 from nodestate.wire.problems import Problem, ProblemError
 
 R = TypeVar("R", Allocation, Evaluation, Deployment)

@@ -13,8 +13,16 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from multidict import CIMultiDictProxy, istr
 
-from nodestate.api.replies import waits_to_be_asked
-from nodestate.calls.options import (
+from nodestate.config.settings import CONSISTENT_READS, ServerConfig
+from nodestate.errors import RequestError
+from nodestate.formats.texts import BYTE_ORDER_MARK, json_fault
+from nodestate.model.decoding import misfit_text
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.job import DEFAULT_NAMESPACE
+from nodestate.model.namespace import NAMESPACE_PATTERN
+from nodestate.model.text import excerpt, parse_bool, parse_duration_ns
+from nodestate.server.api.replies import waits_to_be_asked
+from nodestate.server.calls.options import (
     ALL_NAMESPACES,
     CONSISTENT_READ,
     NO_SUCH_REGION,
@@ -23,15 +31,7 @@ from nodestate.calls.options import (
     Query,
     ReadOptions,
 )
-from nodestate.calls.problems import too_large
-from nodestate.config.settings import CONSISTENT_READS, ServerConfig
-from nodestate.errors import RequestError
-from nodestate.model.decoding import misfit_text
-from nodestate.model.encoding import MSGPACK
-from nodestate.model.job import DEFAULT_NAMESPACE
-from nodestate.model.namespace import NAMESPACE_PATTERN
-from nodestate.model.text import excerpt, parse_bool, parse_duration_ns
-from nodestate.texts import BYTE_ORDER_MARK, json_fault
+from nodestate.server.calls.problems import too_large
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REASON_CHARACTERS_MAX
 from nodestate.wire.problems import Problem, ProblemError
 

@@ -18,12 +18,6 @@ from typing import Any, Final, get_args
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.api import droppable
-from nodestate.api.call import HttpCall, no_effect
-from nodestate.api.replies import Reply
-from nodestate.api.request import pair_of, parse_body, read_body
-from nodestate.api.route import BOOLEAN, FILE, Parameter, Route
-from nodestate.calls.options import NO_SUCH_REGION
 from nodestate.errors import RequestError
 from nodestate.model.decoding import (
     KEY_CHARACTERS_MAX,
@@ -36,6 +30,12 @@ from nodestate.model.decoding import (
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.node import Node
 from nodestate.model.text import SHOWN_MAX, excerpt, parse_bool
+from nodestate.server.api import droppable
+from nodestate.server.api.call import HttpCall, no_effect
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import pair_of, parse_body, read_body
+from nodestate.server.api.route import BOOLEAN, FILE, Parameter, Route
+from nodestate.server.calls.options import NO_SUCH_REGION
 from nodestate.wire.nodes import NodeStub
 
 MISSPELT: Final = 0.75

@@ -10,13 +10,13 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.api.call import HttpCall
-from nodestate.api.replies import Reply
-from nodestate.api.request import NO_SWITCH
-from nodestate.calls.audit import Audit
-from nodestate.calls.permissions import NODE_SECRET, Need
 from nodestate.errors import RequestError
-from nodestate.query.paging import PER_PAGE_MAX
+from nodestate.languages.query.paging import PER_PAGE_MAX
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import NO_SWITCH
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.permissions import NODE_SECRET, Need
 
 Schema = dict[str, Any]
 """A JSON Schema."""

@@ -8,8 +8,8 @@ from urllib.parse import unquote
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.api.call import HttpCall
-from nodestate.api.endpoints import (
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.endpoints import (
     acl,
     agents,
     alerts,
@@ -42,18 +42,18 @@ from nodestate.api.endpoints import (
     unsupported,
     variables,
 )
-from nodestate.api.endpoints.agent_proxy import disks, handlers as agent_proxy
-from nodestate.api.endpoints.doctor import handlers as doctor
-from nodestate.api.endpoints.jobs import routes as jobs
-from nodestate.api.endpoints.metrics import handlers as metrics
-from nodestate.api.endpoints.node_rules import handlers as node_rules
-from nodestate.api.openapi import describe
-from nodestate.api.overload.strangers import with_stranger_limits
-from nodestate.api.past import with_past
-from nodestate.api.replies import Reply
-from nodestate.api.request import DOUBLED_SLASHES
-from nodestate.api.request_check import with_check
-from nodestate.api.route import (
+from nodestate.server.api.endpoints.agent_proxy import disks, handlers as agent_proxy
+from nodestate.server.api.endpoints.doctor import handlers as doctor
+from nodestate.server.api.endpoints.jobs import routes as jobs
+from nodestate.server.api.endpoints.metrics import handlers as metrics
+from nodestate.server.api.endpoints.node_rules import handlers as node_rules
+from nodestate.server.api.openapi import describe
+from nodestate.server.api.overload.strangers import with_stranger_limits
+from nodestate.server.api.past import with_past
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import DOUBLED_SLASHES
+from nodestate.server.api.request_check import with_check
+from nodestate.server.api.route import (
     ID,
     LAST_SEGMENTS,
     LONG_ID,
@@ -62,8 +62,8 @@ from nodestate.api.route import (
     Operation,
     Route,
 )
-from nodestate.api.shapes import encode
-from nodestate.calls.permissions import OPEN
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.permissions import OPEN
 
 
 async def read_openapi(call: HttpCall) -> Reply:

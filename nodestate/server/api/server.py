@@ -13,19 +13,19 @@ from typing import Any, Final
 import uvloop
 from typing_extensions import override
 
-from nodestate.api.call import HttpBackend
-from nodestate.api.connections import ConnectionServer
-from nodestate.api.middleware import Middleware
-from nodestate.api.overload.absence import Absence
-from nodestate.api.overload.hellos import Hellos
-from nodestate.calls.sockets import (
+from nodestate.config.listening import listen_address
+from nodestate.config.settings import ServerConfig
+from nodestate.errors import ConfigError, listening_reason
+from nodestate.server.api.call import HttpBackend
+from nodestate.server.api.connections import ConnectionServer
+from nodestate.server.api.middleware import Middleware
+from nodestate.server.api.overload.absence import Absence
+from nodestate.server.api.overload.hellos import Hellos
+from nodestate.server.calls.sockets import (
     has_room_for_client,
     is_for_client,
     most_with_clients,
 )
-from nodestate.config.listening import listen_address
-from nodestate.config.settings import ServerConfig
-from nodestate.errors import ConfigError, listening_reason
 from nodestate.tls.contexts import (
     certificate_expires_at_s,
     http_authority,

@@ -9,7 +9,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from nodestate.calls.node_shapes import full_node, node_stub
 from nodestate.jobspec.shown import shown_job
 from nodestate.model.allocation import (
     AllocatedPort,
@@ -35,6 +34,7 @@ from nodestate.model.node import (
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import format_duration, quoted
 from nodestate.wire import ABSENT
+from nodestate.wire.node_shapes import full_node, node_stub
 from nodestate.wire.nodes import NodeUpdated, PoolShown
 from nodestate.wire.work import (
     AllocationStub,

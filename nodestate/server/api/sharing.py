@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from nodestate.api.replies import Body
-from nodestate.calls.caller import Caller
+from nodestate.server.api.replies import Body
+from nodestate.server.calls.caller import Caller
 
 T = TypeVar("T")
 

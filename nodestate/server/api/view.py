@@ -6,12 +6,12 @@ from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import Capability
-from nodestate.api.shapes import encode
-from nodestate.calls.caller import Caller
-from nodestate.calls.changes import Changed, ChangeLogs
-from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.caller import Caller
+from nodestate.server.calls.changes import Changed, ChangeLogs
+from nodestate.server.calls.options import ALL_NAMESPACES
 
 R = TypeVar("R")
 

@@ -20,32 +20,6 @@ from nodestate.acl.rules import (
     token_stub,
     with_current_roles,
 )
-from nodestate.api.filtered import FilteredPool
-from nodestate.api.shapes import (
-    NULL_JOB,
-    encode,
-    encode_allocation,
-    encode_allocation_stub,
-    encode_evaluation,
-    encode_job,
-    encode_job_stub,
-    encode_node,
-    encode_pool,
-    encode_stub,
-)
-from nodestate.api.view import (
-    DerivedRows,
-    IsSeen,
-    Search,
-    Topic,
-    View,
-    seen_if,
-    seen_with,
-)
-from nodestate.calls.caller import Caller
-from nodestate.calls.changes import Changed, ChangeLogs
-from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.calls.permissions import sees_policies
 from nodestate.fsm.capacity import NO_USAGE, Usage
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State
@@ -61,6 +35,32 @@ from nodestate.model.node_id import hyphenated, typed_digits
 from nodestate.model.node_meta import NOTHING_APPLIED, AppliedMeta
 from nodestate.model.service import ServiceInstance
 from nodestate.model.versions import NAMESPACES_VERSION
+from nodestate.server.api.filtered import FilteredPool
+from nodestate.server.api.shapes import (
+    NULL_JOB,
+    encode,
+    encode_allocation,
+    encode_allocation_stub,
+    encode_evaluation,
+    encode_job,
+    encode_job_stub,
+    encode_node,
+    encode_pool,
+    encode_stub,
+)
+from nodestate.server.api.view import (
+    DerivedRows,
+    IsSeen,
+    Search,
+    Topic,
+    View,
+    seen_if,
+    seen_with,
+)
+from nodestate.server.calls.caller import Caller
+from nodestate.server.calls.changes import Changed, ChangeLogs
+from nodestate.server.calls.options import ALL_NAMESPACES
+from nodestate.server.calls.permissions import sees_policies
 from nodestate.wire.deployments import ScalingPolicyStub
 from nodestate.wire.variables import VariableStub, variable_stub
 

@@ -6,8 +6,8 @@ scheduler is warned while the scheduler is paused.
 
 from typing import Final
 
-from nodestate.api.call import HttpCall
-from nodestate.api.route import WARNING
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.route import WARNING
 
 WARNINGS_MAX: Final = 10
 """The maximum number of warnings that one answer shows; further warnings are only counted."""

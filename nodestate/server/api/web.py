@@ -1,4 +1,4 @@
-"""Serves the web page in `nodestate/web`, and lets it fail over to the other servers.
+"""Serves the web page in `nodestate/server/web`, and lets it fail over to the other servers.
 
 The files are public; everything the page shows comes from `/v1` with the user's token.
 To a browser each server is another origin. So the page's content security policy names
@@ -17,14 +17,15 @@ from aiohttp import web
 from aiohttp.hdrs import ACCEPT, CONTENT_TYPE, ORIGIN, REFERER, UPGRADE
 from multidict import istr
 
-from nodestate.api.call import HttpBackend, problem_reply
-from nodestate.api.problems import wrong_method
-from nodestate.api.replies import TEXT_TYPE, Body, Reply
+from nodestate import jobspec
 from nodestate.config.settings import is_loopback
+from nodestate.server.api.call import HttpBackend, problem_reply
+from nodestate.server.api.problems import wrong_method
+from nodestate.server.api.replies import TEXT_TYPE, Body, Reply
 from nodestate.wire.problems import Problem
 
 DIRECTORY: Final = Path(__file__).parent.parent / "web"
-EXAMPLES: Final = DIRECTORY.parent / "examples"
+EXAMPLES: Final = Path(jobspec.__file__).parent / "examples"
 """The example job files that `job init` writes; the page's job editor offers them too."""
 ROOT: Final = "/ui/"
 ASSETS: Final = "/ui/assets/"

@@ -11,9 +11,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.acl.tasks import signer_of
-from nodestate.calls.authorization import make_fresh
-from nodestate.calls.caller import Backend, Caller
-from nodestate.calls.problems import refused
 from nodestate.fsm.admissions import TASK_KEY, admission_of, is_trusted
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.state import State
@@ -23,6 +20,9 @@ from nodestate.model.command import SERVER, AdmitAgents, Registration
 from nodestate.model.node import NodeKey, compute_class
 from nodestate.model.outcome import Refused
 from nodestate.model.versions import ADMISSIONS_VERSION, HTTP_ADMISSIONS_VERSION
+from nodestate.server.calls.authorization import make_fresh
+from nodestate.server.calls.caller import Backend, Caller
+from nodestate.server.calls.problems import refused
 from nodestate.wire.problems import Problem, ProblemError
 
 NOT_AN_AGENT: Final = Problem(

@@ -18,25 +18,6 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB
-from nodestate.calls.admissions import has_false_identity, with_true_identity
-from nodestate.calls.authorization import (
-    FRESH_S_MAX,
-    authorize,
-    is_refused_early,
-    make_fresh,
-    may_add_nodes,
-    may_know_nodes,
-    try_to_catch_up,
-)
-from nodestate.calls.caller import Backend, Caller, ask_leader
-from nodestate.calls.cutting import REPORT_CUT, REPORT_LIMITS, cut_to_fit, note_cut
-from nodestate.calls.external_nodes import external_registration
-from nodestate.calls.forgotten import returns_closed
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.permissions import NODE_WRITE
-from nodestate.calls.problems import refused, too_large
-from nodestate.calls.sizes import OversizeError, check_sizes
-from nodestate.calls.waiting import wait_until_past
 from nodestate.clock import Pace
 from nodestate.config.settings import EVERYWHERE
 from nodestate.errors import (
@@ -103,6 +84,29 @@ from nodestate.model.outcome import (
     TimersAnswer,
 )
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX, quoted
+from nodestate.server.calls.admissions import has_false_identity, with_true_identity
+from nodestate.server.calls.authorization import (
+    FRESH_S_MAX,
+    authorize,
+    is_refused_early,
+    make_fresh,
+    may_add_nodes,
+    may_know_nodes,
+    try_to_catch_up,
+)
+from nodestate.server.calls.caller import Backend, Caller, ask_leader
+from nodestate.server.calls.cutting import (
+    REPORT_CUT,
+    REPORT_LIMITS,
+    cut_to_fit,
+    note_cut,
+)
+from nodestate.server.calls.forgotten import returns_closed
+from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.permissions import NODE_WRITE
+from nodestate.server.calls.problems import refused, too_large
+from nodestate.server.calls.waiting import wait_until_past
+from nodestate.wire.external_nodes import external_registration
 from nodestate.wire.nodes import (
     ClusterListed,
     EventsEmitted,
@@ -115,6 +119,7 @@ from nodestate.wire.nodes import (
     ServerListed,
 )
 from nodestate.wire.problems import NO_LEADER, OUTCOME_UNKNOWN, ProblemError
+from nodestate.wire.sizes import OversizeError, check_sizes
 from nodestate.wire.work import AllocationSent, AllocationsReported, ReportSent
 
 INVALID_STATUS: Final = "invalid status for node"

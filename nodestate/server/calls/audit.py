@@ -21,8 +21,8 @@ from structlog.typing import FilteringBoundLogger
 from nodestate.clock import Clock
 from nodestate.config.settings import AUDIT_ALL, ServerConfig
 from nodestate.errors import ConfigError
-from nodestate.metrics import MetricsRegistry
-from nodestate.portable import started_pool, sync_data
+from nodestate.system.metrics import MetricsRegistry
+from nodestate.system.portable import started_pool, sync_data
 from nodestate.wire.problems import Problem
 
 # The audit log's files, rotated by size.

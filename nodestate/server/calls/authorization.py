@@ -14,14 +14,6 @@ from hmac import compare_digest
 from typing import Any, Final
 
 from nodestate.acl.tasks import awaits_admission, is_task_token
-from nodestate.calls.caller import LEADER_POLL_S, Caller
-from nodestate.calls.permissions import NODE_READ_OR_AGENT, NODE_WRITE, Need
-from nodestate.calls.problems import NOT_CURRENT, refused
-from nodestate.calls.waiting import (
-    wait_until_linearizable,
-    wait_until_recovered,
-    why_behind,
-)
 from nodestate.errors import (
     BehindError,
     NoLeaderError,
@@ -34,6 +26,14 @@ from nodestate.model.command import SERVER, BootstrapByDigest
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Refused
 from nodestate.model.text import parse_bool
+from nodestate.server.calls.caller import LEADER_POLL_S, Caller
+from nodestate.server.calls.permissions import NODE_READ_OR_AGENT, NODE_WRITE, Need
+from nodestate.server.calls.problems import NOT_CURRENT, refused
+from nodestate.server.calls.waiting import (
+    wait_until_linearizable,
+    wait_until_recovered,
+    why_behind,
+)
 from nodestate.wire.problems import NO_LEADER, ProblemError
 
 FRESH_S_MAX: Final = 1.0

@@ -22,20 +22,9 @@ from nodestate.acl.permissions import (
     nodes_with_secret,
 )
 from nodestate.acl.policies import Capability
-from nodestate.calls.audit import AuditLog
-from nodestate.calls.changes import ChangeLogs, Feeds, RecentChanges
-from nodestate.calls.checkups import Checkups
-from nodestate.calls.forgotten import ForgottenNodes
-from nodestate.calls.keyring import Keyring
-from nodestate.calls.options import (
-    Query,
-)
-from nodestate.calls.permissions import (
-    OF_AGENTS,
-    Agents,
-    Need,
-)
-from nodestate.calls.problems import MISSING_NODE_ID, NOT_CAUGHT_UP, refused, too_many
+from nodestate.changes.event_buffer import EventBuffer
+from nodestate.changes.observers import Observer
+from nodestate.changes.watch import Watch, WatchKey, record_key, table_key
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
@@ -44,7 +33,6 @@ from nodestate.errors import (
     PermissionDeniedError,
     RequestError,
 )
-from nodestate.event_buffer import EventBuffer
 from nodestate.fsm.acl import knows_permit, permit_of
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import (
@@ -65,8 +53,6 @@ from nodestate.interfaces import (
     SnapshotUpload,
     StateView,
 )
-from nodestate.logs import LogFeed
-from nodestate.metrics import MetricsRegistry
 from nodestate.model.acl import (
     ACLS_DISABLED_TOKEN,
     ANONYMOUS_TOKEN,
@@ -92,9 +78,28 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.model.versions import NOT_LIVE, is_live
-from nodestate.observers import Observer
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.watch import Watch, WatchKey, record_key, table_key
+from nodestate.replication.keyring import Keyring
+from nodestate.server.calls.audit import AuditLog
+from nodestate.server.calls.changes import ChangeLogs, Feeds, RecentChanges
+from nodestate.server.calls.checkups import Checkups
+from nodestate.server.calls.forgotten import ForgottenNodes
+from nodestate.server.calls.options import (
+    Query,
+)
+from nodestate.server.calls.permissions import (
+    OF_AGENTS,
+    Agents,
+    Need,
+)
+from nodestate.server.calls.problems import (
+    MISSING_NODE_ID,
+    NOT_CAUGHT_UP,
+    refused,
+    too_many,
+)
+from nodestate.system.logs import LogFeed
+from nodestate.system.metrics import MetricsRegistry
 from nodestate.wire.nodes import ServerListed
 from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 

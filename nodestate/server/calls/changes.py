@@ -20,9 +20,16 @@ from typing import Any, Final, NamedTuple
 
 from typing_extensions import override
 
-from nodestate.calls.options import ALL_NAMESPACES
+from nodestate.changes.event_buffer import EventBuffer
+from nodestate.changes.observers import Observer
+from nodestate.changes.watch import (
+    Watch,
+    WatchKey,
+    is_prefix_key,
+    record_key,
+    table_key,
+)
 from nodestate.clock import IdSource
-from nodestate.event_buffer import EventBuffer
 from nodestate.fsm.keys import instance_keys, service_key, service_names_key
 from nodestate.fsm.state import (
     ALLOCATIONS,
@@ -37,8 +44,7 @@ from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.node import NodeKey
 from nodestate.model.service import ServiceInstance
 from nodestate.model.variable import variable_text
-from nodestate.observers import Observer
-from nodestate.watch import Watch, WatchKey, is_prefix_key, record_key, table_key
+from nodestate.server.calls.options import ALL_NAMESPACES
 
 # By table
 

@@ -13,19 +13,19 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.calls.caller import Caller
-from nodestate.calls.sizes import (
+from nodestate.errors import NodestateError
+from nodestate.fsm.nodes import cluster_event
+from nodestate.model.allocation import TASK_EVENTS_MAX
+from nodestate.model.command import EmitNodeEvents
+from nodestate.model.text import NANOSECONDS
+from nodestate.server.calls.caller import Caller
+from nodestate.wire.sizes import (
     ENTRIES_MAX,
     NAME_CHARACTERS_MAX,
     TEXT_CHARACTERS_MAX,
     OversizeError,
     check_sizes,
 )
-from nodestate.errors import NodestateError
-from nodestate.fsm.nodes import cluster_event
-from nodestate.model.allocation import TASK_EVENTS_MAX
-from nodestate.model.command import EmitNodeEvents
-from nodestate.model.text import NANOSECONDS
 
 REPORT_CUT: Final = "Allocation report was cut"
 REGISTRATION_CUT: Final = "Node registration was cut"

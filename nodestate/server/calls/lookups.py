@@ -10,15 +10,6 @@ from typing import Final, NamedTuple
 from msgspec import Raw, UnsetType
 from msgspec.structs import asdict, replace
 
-from nodestate.calls.caller import Backend, Caller
-from nodestate.calls.changes import FIRST_INDEX, Interest
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.services import as_served, mark_of, services_in, table_index
-from nodestate.calls.waiting import (
-    wait_until_fresh,
-    wait_until_linearizable,
-    wait_until_past,
-)
 from nodestate.clock import Pace
 from nodestate.fsm.admissions import is_trusted
 from nodestate.fsm.keys import service_key, service_names_key
@@ -26,6 +17,15 @@ from nodestate.fsm.state import SERVICES, State
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import Node
 from nodestate.model.service import ServiceInstance
+from nodestate.server.calls.caller import Backend, Caller
+from nodestate.server.calls.changes import FIRST_INDEX, Interest
+from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.services import as_served, mark_of, services_in, table_index
+from nodestate.server.calls.waiting import (
+    wait_until_fresh,
+    wait_until_linearizable,
+    wait_until_past,
+)
 from nodestate.wire.problems import Problem, ProblemError
 from nodestate.wire.services import FoundInstance, FoundName
 

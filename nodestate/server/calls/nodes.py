@@ -4,9 +4,9 @@ Before it calls these functions, the endpoint must check the caller's permission
 leader.
 """
 
-from nodestate.calls.agents import announce, eligibility_of
-from nodestate.calls.caller import Caller
 from nodestate.model.command import EvaluateNode, PurgeNodes
+from nodestate.server.calls.agents import announce, eligibility_of
+from nodestate.server.calls.caller import Caller
 from nodestate.wire.nodes import NodeWritten
 
 

@@ -41,11 +41,11 @@ from nodestate.acl.policies import (
     Policy,
     Rule,
 )
-from nodestate.calls.options import ALL_NAMESPACES, Query
 from nodestate.errors import PermissionDeniedError
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.text import parse_bool
 from nodestate.model.variable import VariableKey
+from nodestate.server.calls.options import ALL_NAMESPACES, Query
 
 
 class Agents(Enum):

@@ -9,22 +9,28 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.calls.node_shapes import FilteredNode
 from nodestate.fsm.rule_cases import reading_of
 from nodestate.fsm.state import State
-from nodestate.model.command import FilterInput, TakeRuleStep
-from nodestate.model.holds import hold_of
-from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
-from nodestate.model.node_rule import NodeRule, Step
-from nodestate.planning.node_rules import RulePlan, judge_rule
-from nodestate.planning.steps import Steps, filtered
-from nodestate.query.filters import (
+from nodestate.languages.query.filters import (
     ValueKind,
     compile_filter,
     find_selector,
     records_per_step,
 )
-from nodestate.query.tree import Each, Expression, FieldMatch, MatchOperator, Negated
+from nodestate.languages.query.tree import (
+    Each,
+    Expression,
+    FieldMatch,
+    MatchOperator,
+    Negated,
+)
+from nodestate.model.command import FilterInput, TakeRuleStep
+from nodestate.model.holds import hold_of
+from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
+from nodestate.model.node_rule import NodeRule, Step
+from nodestate.model.steps import Steps, filtered
+from nodestate.planning.node_rules import RulePlan, judge_rule
+from nodestate.wire.node_shapes import FilteredNode
 
 _HIDDEN_BY_HOLD: Final = frozenset(
     {"Status", "SchedulingEligibility", "Drain", "DrainStrategy", "Holds"}

@@ -19,21 +19,20 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict
 
 from nodestate.acl.tasks import Claims
-from nodestate.calls import agents
-from nodestate.calls.caller import Caller
-from nodestate.calls.changes import Concern, Interest
-from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.calls.sizes import TEXT_CHARACTERS_MAX, check_sizes
 from nodestate.clock import Clock, in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import namespace_services_key, service_key
 from nodestate.fsm.state import NODES, SERVICES, State
 from nodestate.jobspec.blocks import blocks_of
+from nodestate.languages.query.filters import compile_filter, records_per_step
 from nodestate.model.command import UpdateServices
 from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.service import FAILING, ServiceInstance, as_heard, instance_fault
-from nodestate.planning.steps import filtered
-from nodestate.query.filters import compile_filter, records_per_step
+from nodestate.model.steps import filtered
+from nodestate.server.calls import agents
+from nodestate.server.calls.caller import Caller
+from nodestate.server.calls.changes import Concern, Interest
+from nodestate.server.calls.options import ALL_NAMESPACES
 from nodestate.wire.problems import ProblemError
 from nodestate.wire.services import (
     DOUBTED,
@@ -43,6 +42,7 @@ from nodestate.wire.services import (
     NamespaceServices,
     ServiceStub,
 )
+from nodestate.wire.sizes import TEXT_CHARACTERS_MAX, check_sizes
 
 INSTANCES_PER_CALL_MAX: Final = 1_000
 BAD_CHOICE: Final = (

@@ -7,10 +7,7 @@ write between two of these steps would not wake the read.
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from nodestate.calls.caller import Backend, Caller, client_of
-from nodestate.calls.changes import Interest
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.problems import NOT_CAUGHT_UP, NOT_RECOVERED, too_many
+from nodestate.changes.watch import WatchKey
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import (
     BehindError,
@@ -19,7 +16,10 @@ from nodestate.errors import (
 )
 from nodestate.fsm.state import State
 from nodestate.interfaces import Recovery
-from nodestate.watch import WatchKey
+from nodestate.server.calls.caller import Backend, Caller, client_of
+from nodestate.server.calls.changes import Interest
+from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.problems import NOT_CAUGHT_UP, NOT_RECOVERED, too_many
 from nodestate.wire.problems import NO_LEADER, ProblemError
 
 JITTER_PART: Final = 16

@@ -19,16 +19,16 @@ from typing_extensions import override
 
 from nodestate.fsm.state import EVALUATIONS, State
 from nodestate.fsm.tables import Change
-from nodestate.leader.broker import Rank
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import JobKey
+from nodestate.model.steps import STEP_RECORDS, Steps
 from nodestate.planning.demands import Demand
 from nodestate.planning.drains import in_batches
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.placement import is_kept_waiting
 from nodestate.planning.plan import key_of_id
-from nodestate.planning.steps import STEP_RECORDS, Steps
 from nodestate.planning.vacancies import Vacancies
+from nodestate.server.leader.broker import Rank
 
 _Place = tuple[JobKey, str]
 """A job, and for a system job a node id. Each place has at most one blocked evaluation."""

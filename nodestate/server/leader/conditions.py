@@ -8,12 +8,12 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.fsm.state import NODES
-from nodestate.leader.term import IDLE_S_MAX, LeaderService
 from nodestate.model.command import SERVER, ExpireConditions
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import of_node
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService
 
 NODES_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.5

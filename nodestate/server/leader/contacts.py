@@ -30,10 +30,6 @@ from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.fsm.tables import Change
 from nodestate.interfaces import OUTAGE_S_MIN
 from nodestate.jobspec.agent_support import runs_real_tasks
-from nodestate.leader.periods import LATE_S, MOVE_S, Periods
-from nodestate.leader.term import LeaderTerm
-from nodestate.leader.timers import TICK_S, NodeTimers, TimerClock, take_first
-from nodestate.leader.twins import Receipts, ReceiptSpan
 from nodestate.model.liveness import PING_S_MIN
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.outcome import Heartbeat
@@ -47,6 +43,10 @@ from nodestate.planning.doubts import (
 )
 from nodestate.planning.guard import of_node
 from nodestate.planning.observers import StateObserver, is_of_ordinary_node
+from nodestate.server.leader.periods import LATE_S, MOVE_S, Periods
+from nodestate.server.leader.term import LeaderTerm
+from nodestate.server.leader.timers import TICK_S, NodeTimers, TimerClock, take_first
+from nodestate.server.leader.twins import Receipts, ReceiptSpan
 
 TIMERS: Final = "timers"
 """The name, among the leader's services, of the loop that calls `advance`."""

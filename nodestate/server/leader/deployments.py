@@ -8,9 +8,6 @@ from typing_extensions import override
 
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS
-from nodestate.leader.drainer import REST_SHARE
-from nodestate.leader.heartbeats import Heartbeats
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, AdvanceDeployments
 from nodestate.model.deployment import DEPLOYMENT_FAILED
 from nodestate.model.outcome import Accepted
@@ -18,6 +15,9 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.drains import in_batches
 from nodestate.planning.guard import of_owner
+from nodestate.server.leader.drainer import REST_SHARE
+from nodestate.server.leader.heartbeats import Heartbeats
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 DEPLOYMENTS_PER_COMMAND_MAX: Final = 16
 """Every server counts the allocations of each of these deployments when it applies the entry."""

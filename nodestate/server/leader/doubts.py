@@ -11,15 +11,15 @@ from typing_extensions import override
 
 from nodestate.clock import give_way
 from nodestate.jobspec.agent_support import is_own_agent, runs_real_tasks
-from nodestate.leader.drainer import REST_SHARE
-from nodestate.leader.suspicion import NODES_PER_COMMAND_MAX
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, EndDoubt
 from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import of_node
+from nodestate.server.leader.drainer import REST_SHARE
+from nodestate.server.leader.suspicion import NODES_PER_COMMAND_MAX
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 SETTLE_S: Final = 30.0
 """How long agents get to reconnect after an election or a restore, before any doubt ends.

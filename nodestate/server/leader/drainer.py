@@ -10,7 +10,6 @@ from typing_extensions import override
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES
 from nodestate.interfaces import Metrics
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import CompleteDrains, MarkAllocations
 from nodestate.model.outcome import Refused
 from nodestate.planning.drains import (
@@ -20,6 +19,7 @@ from nodestate.planning.drains import (
     plan_drains,
 )
 from nodestate.planning.guard import of_node, of_owner
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 REST_S_MIN: Final = 0.02
 REST_SHARE: Final = 20

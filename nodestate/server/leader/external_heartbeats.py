@@ -19,8 +19,6 @@ from nodestate.clock import give_way
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import NODES, SETTINGS, State
 from nodestate.fsm.tables import Change
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
-from nodestate.leader.timers import TICK_S, NodeTimers, TimerClock
 from nodestate.model.command import SERVER, MissExternalHeartbeats
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.outcome import (
@@ -32,6 +30,8 @@ from nodestate.model.outcome import (
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Guard, of_node
 from nodestate.planning.observers import StateObserver
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
+from nodestate.server.leader.timers import TICK_S, NodeTimers, TimerClock
 
 NODES_PER_PASS_MAX: Final = 256
 """The most nodes that one pass visits, and so the most that one log entry marks down."""

@@ -18,12 +18,6 @@ from nodestate.fsm.buckets import NodeKind, node_kind
 from nodestate.fsm.nodes import HEARTBEAT_MISSED, IN_DOUBT
 from nodestate.fsm.state import State
 from nodestate.interfaces import Metrics
-from nodestate.leader.contacts import TIMERS, Contacts
-from nodestate.leader.doubts import Doubts
-from nodestate.leader.periods import Periods
-from nodestate.leader.suspicion import Suspicion
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
-from nodestate.leader.timers import TICK_S, TimerClock
 from nodestate.model.command import SERVER, MissHeartbeats, UpdateNodeStatus
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.node_id import hyphenated
@@ -44,6 +38,12 @@ from nodestate.model.outcome import (
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.doubts import Judgement
 from nodestate.planning.guard import of_node
+from nodestate.server.leader.contacts import TIMERS, Contacts
+from nodestate.server.leader.doubts import Doubts
+from nodestate.server.leader.periods import Periods
+from nodestate.server.leader.suspicion import Suspicion
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
+from nodestate.server.leader.timers import TICK_S, TimerClock
 
 AWAITED_S_MAX: Final = 60.0
 """Deployments wait for heartbeats only if a small fleet's longest TTL plus grace is within this."""

@@ -8,13 +8,13 @@ from typing_extensions import override
 
 from nodestate.clock import in_slices
 from nodestate.fsm.state import NODES
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, EndHolds
 from nodestate.model.node import Hold, NodeKey
 from nodestate.model.outcome import Accepted
+from nodestate.model.steps import STEP_RECORDS, Steps
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import of_node
-from nodestate.planning.steps import STEP_RECORDS, Steps
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 NODES_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.5

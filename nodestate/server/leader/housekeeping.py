@@ -30,7 +30,6 @@ from nodestate.fsm.state import (
     State,
 )
 from nodestate.interfaces import Metrics
-from nodestate.leader.term import TERM_OVER, LeaderService, LeaderTerm
 from nodestate.model.command import (
     SERVER,
     AbandonRestore,
@@ -53,6 +52,7 @@ from nodestate.model.versions import (
 )
 from nodestate.planning.garbage import ANY_AGE, Ages, Sweep, plan_garbage
 from nodestate.planning.guard import Subject, of_owner
+from nodestate.server.leader.term import TERM_OVER, LeaderService, LeaderTerm
 
 REST_S_MIN: Final = 0.02
 """The minimum pause between two batches; a slow batch is followed by an equal pause."""

@@ -16,15 +16,15 @@ from typing_extensions import override
 from nodestate.clock import in_slices
 from nodestate.errors import TextError
 from nodestate.fsm.state import JOBS, LAUNCH_CURSORS, State
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.batch import LaunchCursor
 from nodestate.model.command import SERVER, Launch, LaunchJobs
 from nodestate.model.job import JobKey, job_text
 from nodestate.model.outcome import Accepted
+from nodestate.model.steps import Steps
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Guard, Subject, of_job
 from nodestate.planning.launches import LAUNCHER, NO_TIME_LEFT, next_launch
-from nodestate.planning.steps import Steps
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 LAUNCHES_PER_COMMAND_MAX: Final = 32
 """Bounds the time to apply an entry: every server makes a job and an evaluation per launch."""

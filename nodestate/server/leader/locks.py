@@ -6,11 +6,11 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.fsm.state import LEASES, VARIABLES
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, ExpireLocks
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.variable import VariableKey
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 TTLS_KEPT: Final = 2
 """How many TTLs a lock is kept after its last renewal.

@@ -8,17 +8,16 @@ from typing import Final
 from msgspec.structs import replace
 from typing_extensions import override
 
-from nodestate.calls.rule_filters import RuleFilter
 from nodestate.clock import Pace, in_slices
 from nodestate.fsm.state import JOBS, NODES, State
 from nodestate.fsm.tables import Change
-from nodestate.leader.rule_drains import RuleDrains
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
+from nodestate.languages.query.filters import records_per_step
 from nodestate.model.command import SetRuleStanding, TakeRuleStep
 from nodestate.model.node import Condition, NodeKey
 from nodestate.model.node_id import hyphenated
 from nodestate.model.node_rule import NodeRule, Step
 from nodestate.model.outcome import Accepted
+from nodestate.model.steps import Steps
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Guard
 from nodestate.planning.node_rules import (
@@ -30,8 +29,9 @@ from nodestate.planning.node_rules import (
     step_command,
 )
 from nodestate.planning.observers import StateObserver, is_of_ordinary_node
-from nodestate.planning.steps import Steps
-from nodestate.query.filters import records_per_step
+from nodestate.server.calls.rule_filters import RuleFilter
+from nodestate.server.leader.rule_drains import RuleDrains
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 RULES: Final = State.node_rules.name
 STEPS_AT_ONCE_MAX: Final = 16

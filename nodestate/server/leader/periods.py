@@ -4,9 +4,9 @@ from typing import Final, NamedTuple
 
 from nodestate.config.settings import ServerConfig
 from nodestate.jobspec.agent_support import runs_real_tasks
-from nodestate.leader.term import LeaderTerm
 from nodestate.model.liveness import WITHOUT_SOCKET_S, ping_interval_s
 from nodestate.model.node import Node
+from nodestate.server.leader.term import LeaderTerm
 
 LATE_S: Final = 2.5
 """How late a heartbeat or sign may be: Nomad's agent sends one only when its TTL is over."""

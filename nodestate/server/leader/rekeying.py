@@ -7,13 +7,13 @@ from typing import Final
 
 from typing_extensions import override
 
-from nodestate.calls.keyring import KEY_MISSING, Cipher, Keyring
 from nodestate.errors import NodestateError, NoLeaderError
 from nodestate.fsm.state import VARIABLES, State
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, Rekeyed, RekeyVariables
 from nodestate.model.outcome import Accepted
 from nodestate.model.variable import Variable
+from nodestate.replication.keyring import KEY_MISSING, Cipher, Keyring
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.wire.problems import ProblemError
 
 VARIABLES_PER_COMMAND_MAX: Final = 128

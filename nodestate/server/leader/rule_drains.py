@@ -16,7 +16,6 @@ from nodestate.clock import Backoff, in_slices
 from nodestate.fsm.node_rules import strategy_of
 from nodestate.fsm.rule_cases import is_held
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, SETTINGS, State
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.avoidance import why_passed_over
 from nodestate.model.command import TakeRuleStep
 from nodestate.model.node_id import hyphenated
@@ -24,6 +23,7 @@ from nodestate.model.node_rule import Step, case_key
 from nodestate.model.outcome import Accepted
 from nodestate.planning.fleet import is_ready
 from nodestate.planning.room import Room, find_room
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 RETRY_S_MIN: Final = 1.0
 RETRY_S_MAX: Final = 60.0

@@ -21,19 +21,6 @@ from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.machine import SLICED_EVENTS_MIN
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS, State
 from nodestate.interfaces import Metrics
-from nodestate.leader.blocked import BlockedEvaluations, EndedWaits
-from nodestate.leader.broker import (
-    DELIVERIES_MAX,
-    FAILED_QUEUE,
-    QUEUES,
-    Delivery,
-    DeliveryError,
-    EvaluationBroker,
-    Rank,
-    rank_of,
-)
-from nodestate.leader.suspects import SearchGuard
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import (
     SERVER,
     ApplyPlan,
@@ -50,6 +37,7 @@ from nodestate.model.evaluation import (
 )
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.outcome import Accepted, Refused
+from nodestate.model.steps import filtered, ordered
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.demands import demand_of
 from nodestate.planning.drains import in_batches
@@ -65,9 +53,21 @@ from nodestate.planning.scheduling import (
     canceled,
     with_result_of,
 )
-from nodestate.planning.steps import filtered, ordered
 from nodestate.planning.vacancies import Endings, OrdinaryWrites, find_vacancies
 from nodestate.planning.views import JobViews
+from nodestate.server.leader.blocked import BlockedEvaluations, EndedWaits
+from nodestate.server.leader.broker import (
+    DELIVERIES_MAX,
+    FAILED_QUEUE,
+    QUEUES,
+    Delivery,
+    DeliveryError,
+    EvaluationBroker,
+    Rank,
+    rank_of,
+)
+from nodestate.server.leader.suspects import SearchGuard
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 WORKER: Final = "worker"
 """The name of `work` among the leader's services."""

@@ -7,39 +7,11 @@ from typing import Final
 import msgspec
 from structlog.typing import FilteringBoundLogger
 
-from nodestate.calls.keyring import Keyring
+from nodestate.changes.watch import Waiter, Watch, table_key
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.state import SETTINGS
 from nodestate.interfaces import Leadership, Metrics, Proposer, StateView
-from nodestate.leader.conditions import ConditionExpiry
-from nodestate.leader.contacts import TIMERS
-from nodestate.leader.deployments import DeploymentWatcher
-from nodestate.leader.drainer import Drainer, DrainMetrics
-from nodestate.leader.external_heartbeats import ExternalHeartbeats
-from nodestate.leader.heartbeats import HeartbeatMetrics, Heartbeats
-from nodestate.leader.holds import HoldExpiry
-from nodestate.leader.housekeeping import (
-    GarbageCollector,
-    GarbageMetrics,
-    KeyExpiry,
-    PolicyReview,
-    RestoreExpiry,
-    TokenExpiry,
-    VersionRaiser,
-    no_file,
-    read_reset_file,
-)
-from nodestate.leader.launcher import Launcher
-from nodestate.leader.locks import LockExpiry
-from nodestate.leader.node_rules import RuleKeeper
-from nodestate.leader.rekeying import Rekeyer
-from nodestate.leader.rule_drains import RuleDrains
-from nodestate.leader.scheduler import WORKER, WORKERS, Scheduler, SchedulerMetrics
-from nodestate.leader.statuses import StatusWriter
-from nodestate.leader.symptoms import SymptomWatcher
-from nodestate.leader.term import LeaderTerm
-from nodestate.metrics import FAILING_SERVICES, SET_ASIDE_RECORDS
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node_rule import Standing
 from nodestate.model.outcome import (
@@ -58,7 +30,40 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.watch import Waiter, Watch, table_key
+from nodestate.replication.keyring import Keyring
+from nodestate.server.leader.conditions import ConditionExpiry
+from nodestate.server.leader.contacts import TIMERS
+from nodestate.server.leader.deployments import DeploymentWatcher
+from nodestate.server.leader.drainer import Drainer, DrainMetrics
+from nodestate.server.leader.external_heartbeats import ExternalHeartbeats
+from nodestate.server.leader.heartbeats import HeartbeatMetrics, Heartbeats
+from nodestate.server.leader.holds import HoldExpiry
+from nodestate.server.leader.housekeeping import (
+    GarbageCollector,
+    GarbageMetrics,
+    KeyExpiry,
+    PolicyReview,
+    RestoreExpiry,
+    TokenExpiry,
+    VersionRaiser,
+    no_file,
+    read_reset_file,
+)
+from nodestate.server.leader.launcher import Launcher
+from nodestate.server.leader.locks import LockExpiry
+from nodestate.server.leader.node_rules import RuleKeeper
+from nodestate.server.leader.rekeying import Rekeyer
+from nodestate.server.leader.rule_drains import RuleDrains
+from nodestate.server.leader.scheduler import (
+    WORKER,
+    WORKERS,
+    Scheduler,
+    SchedulerMetrics,
+)
+from nodestate.server.leader.statuses import StatusWriter
+from nodestate.server.leader.symptoms import SymptomWatcher
+from nodestate.server.leader.term import LeaderTerm
+from nodestate.system.metrics import FAILING_SERVICES, SET_ASIDE_RECORDS
 
 NOT_LEADER: Final = "failed to reset heartbeat since server is not leader"
 

@@ -1,6 +1,6 @@
 """Shows in the status descriptions of jobs and nodes why a leader's service has set them aside.
 
-A service sets a record aside when handling it raises an exception (`leader/guard.py`).
+A service sets a record aside when handling it raises an exception (`server/leader/guard.py`).
 """
 
 from collections.abc import Mapping
@@ -11,15 +11,15 @@ from typing_extensions import override
 
 from nodestate.clock import Pace, in_slices
 from nodestate.fsm.state import JOBS, NODES, SETTINGS
-from nodestate.leader.guard import ServiceGuard
-from nodestate.leader.term import IDLE_S_MAX, STATUSES, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, ExplainStatus
 from nodestate.model.job import Job
 from nodestate.model.node import Node
 from nodestate.model.outcome import Accepted
 from nodestate.model.set_aside import SET_ASIDE, described, reasons_in
+from nodestate.model.steps import filtered
 from nodestate.planning.guard import Subject
-from nodestate.planning.steps import filtered
+from nodestate.server.leader.guard import ServiceGuard
+from nodestate.server.leader.term import IDLE_S_MAX, STATUSES, LeaderService, LeaderTerm
 
 REST_S: Final = 0.5
 """The pause after a pass, while anything is set aside."""

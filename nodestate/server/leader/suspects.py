@@ -10,13 +10,13 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.fsm.state import State
-from nodestate.leader.guard import ServiceGuard
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import NodeKey
+from nodestate.model.steps import Steps
 from nodestate.planning.fleet import is_ready
 from nodestate.planning.guard import Guard, Subject, of_node
 from nodestate.planning.placement import NodeSelector
-from nodestate.planning.steps import Steps
+from nodestate.server.leader.guard import ServiceGuard
 
 NODE_LEFT_OUT: Final = "node left out of a search for room"
 

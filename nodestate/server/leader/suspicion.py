@@ -12,13 +12,13 @@ from typing_extensions import override
 from nodestate.clock import give_way
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.liveness import takes_verdict
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
-from nodestate.leader.timers import TICK_S, take_first
 from nodestate.model.command import SERVER, SuspectNodes
 from nodestate.model.conditions import NOT_HEARD
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.planning.guard import of_node
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
+from nodestate.server.leader.timers import TICK_S, take_first
 
 NODES_PER_COMMAND_MAX: Final = 512
 

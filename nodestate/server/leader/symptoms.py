@@ -9,13 +9,13 @@ from typing_extensions import override
 
 from nodestate.clock import Pace, in_slices
 from nodestate.fsm.state import ALLOCATIONS, NODES, SETTINGS, State
-from nodestate.leader.drainer import REST_SHARE
-from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, ConditionReport, SetConditions
 from nodestate.model.node import NodeKey
+from nodestate.model.steps import Steps, filtered, ordered
 from nodestate.planning.guard import of_node
-from nodestate.planning.steps import Steps, filtered, ordered
 from nodestate.planning.symptoms import ChangedNodes, Diagnosis, diagnose
+from nodestate.server.leader.drainer import REST_SHARE
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 REST_S_MIN: Final = 0.5
 REST_S_MAX: Final = 5.0

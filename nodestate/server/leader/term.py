@@ -8,19 +8,19 @@ from typing import ClassVar, Final
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
+from nodestate.changes.watch import Waiter, Watch, table_key
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
 from nodestate.interfaces import Counter, Proposer, StateView
-from nodestate.leader.guard import ServiceGuard
 from nodestate.model.command import Command
 from nodestate.model.outcome import NotAnswered, Outcome
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Subject
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.watch import Waiter, Watch, table_key
+from nodestate.server.leader.guard import ServiceGuard
 
 IDLE_S_MAX: Final = 60.0
 """How long a service with nothing to do sleeps, unless it is woken."""

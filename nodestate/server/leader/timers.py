@@ -5,9 +5,9 @@ from math import ceil, floor, inf
 from typing import Final
 
 from nodestate.interfaces import OUTAGE_S_MIN, Counter
-from nodestate.leader.term import LeaderTerm
 from nodestate.model.node import NodeKey
 from nodestate.model.text import NANOSECONDS
+from nodestate.server.leader.term import LeaderTerm
 
 TICK_S: Final = 0.25
 """A timer fires up to this much late, and never early."""

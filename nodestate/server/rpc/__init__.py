@@ -1,14 +1,11 @@
-"""The protocol of Nomad's client agents: msgpack RPC in yamux streams, over TCP or TLS.
+"""The server's side of the protocol of Nomad's agents, over TCP or TLS.
 
-From the socket up: `listener` accepts connections, `connection` runs `yamux` on the event loop,
-`values` splits a stream into messages, `codec` decodes them, and `server` answers each call with a
-function of `endpoints`. The endpoints use `nodestate.calls`, as HTTP does; this package never
-imports `api`. `agent_allocation` gives an allocation the form that an agent can run. `client` is
-the agent's side, for simulated agents.
+`listener` accepts connections, `nodestate.rpc` frames and decodes their messages, and `server`
+answers each call with a function of `endpoints`. The endpoints use `calls`, as HTTP does; this
+package never imports `api`. `agent_allocation` gives an allocation the form that an agent can run.
 
 Servers also call agents. `router` makes such calls from any server, through `tunnels` if the agent
-is connected to another server. `websocket` runs a connection in the WebSocket that nodestate's own
-agent opens to the HTTP port; only the server makes calls there.
+is connected to another server. In the WebSocket of nodestate's own agent, only the server calls.
 
 A *report* is an agent's update of its allocations' status. To *cut* a value is to shorten it to a
 size limit. A connection is *proven* once a node's secret has been accepted on it. A node is
@@ -23,7 +20,6 @@ An agent trusts its servers blindly. So this must stay true:
 - Every reply to a registration or heartbeat has a TTL, and servers that the agent can reach.
 - No call is refused for its size: agents repeat a refused call for ever. Long lists go in parts,
   and a single record that is too large is cut.
-- Bytes that break the protocol or a limit end their connection, and nothing else.
 - No request is logged: each has the node's SecretID in it.
 
 Tasks: one that accepts connections, one per connection, one per stream that an agent opened, one

@@ -10,14 +10,14 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from nodestate.calls.admissions import admit
-from nodestate.calls.caller import Backend
 from nodestate.errors import NodestateError
 from nodestate.fsm.admissions import TASK_KEY, admission_of
 from nodestate.model.acl import secret_digest
 from nodestate.model.node import NodeKey
 from nodestate.rpc.connection import Connection
-from nodestate.rpc.router import Router
+from nodestate.server.calls.admissions import admit
+from nodestate.server.calls.caller import Backend
+from nodestate.server.rpc.router import Router
 from nodestate.tls.contexts import Holder, holder_of
 
 LOOK_S: Final = 0.5

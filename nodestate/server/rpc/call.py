@@ -1,4 +1,4 @@
-"""Wraps an agent's RPC in a `Caller`, the form in which `nodestate.calls` takes requests."""
+"""Wraps an agent's RPC in a `Caller`, the form in which `nodestate.server.calls` takes requests."""
 
 from collections.abc import Callable
 from http import HTTPStatus
@@ -8,18 +8,22 @@ from typing_extensions import override
 
 from nodestate.acl.permissions import nodes_with_secret
 from nodestate.acl.tasks import claims_of
-from nodestate.calls.authorization import authorize, make_fresh, wait_for_admission
-from nodestate.calls.caller import LEADER_POLL_S, Backend, Caller
-from nodestate.calls.options import NO_QUERY
-from nodestate.calls.permissions import ANY_TOKEN, Need
-from nodestate.calls.sockets import counted_address
-from nodestate.calls.waiting import is_fresh
 from nodestate.errors import PermissionDeniedError
 from nodestate.model.node import NodeKey
 from nodestate.rpc.codec import Message
 from nodestate.rpc.connection import Connection, Stream
-from nodestate.rpc.reports import ReportBatcher
-from nodestate.rpc.router import Router
+from nodestate.server.calls.authorization import (
+    authorize,
+    make_fresh,
+    wait_for_admission,
+)
+from nodestate.server.calls.caller import LEADER_POLL_S, Backend, Caller
+from nodestate.server.calls.options import NO_QUERY
+from nodestate.server.calls.permissions import ANY_TOKEN, Need
+from nodestate.server.calls.sockets import counted_address
+from nodestate.server.calls.waiting import is_fresh
+from nodestate.server.rpc.reports import ReportBatcher
+from nodestate.server.rpc.router import Router
 from nodestate.tls.contexts import Holder, holder_of
 
 PROOF_S_MAX: Final = 60.0

@@ -15,39 +15,7 @@ from nodestate.acl.agent_rules import rules_for_agent
 from nodestate.acl.permissions import Permissions, nodes_with_secret, policy_names
 from nodestate.acl.policies import VARIABLE_LIST, VARIABLE_READ, Policy
 from nodestate.acl.tasks import Signer, claims_of, signer_of
-from nodestate.calls import agents, nodes, services, variables
-from nodestate.calls.authorization import authorize_if, make_fresh
-from nodestate.calls.caller import LEADER_POLL_S
-from nodestate.calls.changes import Interest
-from nodestate.calls.cutting import (
-    EVENT_CUT,
-    NODE_LIMITS,
-    REGISTRATION_CUT,
-    REPORT_CUT,
-    SERVICE_DROPPED,
-    cut_to_fit,
-    note_cut,
-)
-from nodestate.calls.node_shapes import FilteredNode, full_node, node_stub
-from nodestate.calls.options import ALL_NAMESPACES, PLAIN_READ, ReadOptions
-from nodestate.calls.permissions import (
-    ANY_TOKEN,
-    NAMESPACE_READ_JOB,
-    NODE_READ,
-    NODE_READ_OR_OWN_AGENT,
-    NODE_WRITE,
-    check_variable,
-    may_list_services,
-    may_read_services,
-)
-from nodestate.calls.sent_nodes import read_ordinary_node
-from nodestate.calls.sizes import OversizeError, check_sizes
-from nodestate.calls.waiting import (
-    wait_for_news,
-    wait_until_fresh,
-    wait_until_past,
-    wait_until_recovered,
-)
+from nodestate.changes.watch import WatchKey, record_key, table_key
 from nodestate.clock import Pace
 from nodestate.errors import (
     NoLeaderError,
@@ -93,13 +61,43 @@ from nodestate.model.outcome import SERVICE_CALL_IS_OLD
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX
 from nodestate.model.variable import VariableKey
-from nodestate.rpc.admissions import admit_caller
-from nodestate.rpc.agent_allocation import for_agent
-from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import CALL_BYTES_MAX, LongList, Message, encode
 from nodestate.rpc.connection import TOO_MANY_STREAMS
-from nodestate.rpc.pages import Paging, page_of
-from nodestate.watch import WatchKey, record_key, table_key
+from nodestate.server.calls import agents, nodes, services, variables
+from nodestate.server.calls.authorization import authorize_if, make_fresh
+from nodestate.server.calls.caller import LEADER_POLL_S
+from nodestate.server.calls.changes import Interest
+from nodestate.server.calls.cutting import (
+    EVENT_CUT,
+    NODE_LIMITS,
+    REGISTRATION_CUT,
+    REPORT_CUT,
+    SERVICE_DROPPED,
+    cut_to_fit,
+    note_cut,
+)
+from nodestate.server.calls.options import ALL_NAMESPACES, PLAIN_READ, ReadOptions
+from nodestate.server.calls.permissions import (
+    ANY_TOKEN,
+    NAMESPACE_READ_JOB,
+    NODE_READ,
+    NODE_READ_OR_OWN_AGENT,
+    NODE_WRITE,
+    check_variable,
+    may_list_services,
+    may_read_services,
+)
+from nodestate.server.calls.waiting import (
+    wait_for_news,
+    wait_until_fresh,
+    wait_until_past,
+    wait_until_recovered,
+)
+from nodestate.server.rpc.admissions import admit_caller
+from nodestate.server.rpc.agent_allocation import for_agent
+from nodestate.server.rpc.call import RpcCall
+from nodestate.server.rpc.pages import Paging, page_of
+from nodestate.wire.node_shapes import FilteredNode, full_node, node_stub
 from nodestate.wire.nodes import (
     DrainSpec,
     EventsSent,
@@ -109,6 +107,8 @@ from nodestate.wire.nodes import (
     ServerListed,
 )
 from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
+from nodestate.wire.sent_nodes import read_ordinary_node
+from nodestate.wire.sizes import OversizeError, check_sizes
 from nodestate.wire.variables import VariableStub, variable_shown, variable_stub
 from nodestate.wire.work import AllocationSent, ReportSent
 

@@ -9,20 +9,20 @@ from typing import Final
 
 from typing_extensions import override
 
-from nodestate.calls.caller import Backend
-from nodestate.calls.handshakes import (
+from nodestate.config.listening import listen_address
+from nodestate.errors import ConfigError, FrameError, listening_reason
+from nodestate.interfaces import Spawner
+from nodestate.rpc.codec import STREAMING, TLS, YAMUX, decode
+from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.server.calls.caller import Backend
+from nodestate.server.calls.handshakes import (
     HANDSHAKES_PER_ITERATION_MAX,
     stop_watching,
     watch_for_hello,
 )
-from nodestate.calls.sockets import counted_address, is_for_client
-from nodestate.config.listening import listen_address
-from nodestate.errors import ConfigError, FrameError, listening_reason
-from nodestate.interfaces import Spawner
-from nodestate.rpc.admissions import admit_connected
-from nodestate.rpc.codec import STREAMING, TLS, YAMUX, decode
-from nodestate.rpc.connection import Connection, MemoryBudget, Stream
-from nodestate.rpc.server import RpcServer, refuse_streaming
+from nodestate.server.calls.sockets import counted_address, is_for_client
+from nodestate.server.rpc.admissions import admit_connected
+from nodestate.server.rpc.server import RpcServer, refuse_streaming
 from nodestate.tls.contexts import certificate_expires_at_s, rpc_context
 
 BACKLOG_MAX: Final = 4096

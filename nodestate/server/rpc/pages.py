@@ -4,10 +4,10 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from nodestate.clock import Pace
+from nodestate.languages.query.filters import compile_filter
 from nodestate.model.node import Node, Record
 from nodestate.model.service import ServiceInstance
-from nodestate.query.filters import compile_filter
-from nodestate.rpc.call import RpcCall
+from nodestate.server.rpc.call import RpcCall
 from nodestate.wire.variables import VariableStub
 
 R = TypeVar("R", Node, ServiceInstance, VariableStub)

@@ -7,12 +7,12 @@ since each may have an idempotency key.
 import asyncio
 from typing import Final
 
-from nodestate.calls.caller import Caller
-from nodestate.calls.problems import refused
 from nodestate.errors import NodestateError, OutcomeUnknownError
 from nodestate.model.command import AgentReport, ReportAllocations
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
+from nodestate.server.calls.caller import Caller
+from nodestate.server.calls.problems import refused
 from nodestate.wire.problems import OUTCOME_UNKNOWN
 
 BATCH_S: Final = 0.05

@@ -12,10 +12,10 @@ from nodestate.model.acl import secret_digest
 from nodestate.model.node import NodeKey
 from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
-from nodestate.rpc.signs import Signs
-from nodestate.rpc.tunnels import Tunnels
 from nodestate.rpc.values import ByteStream
 from nodestate.rpc.websocket import carry
+from nodestate.server.rpc.signs import Signs
+from nodestate.server.rpc.tunnels import Tunnels
 
 ACKNOWLEDGE_S_MAX: Final = 3.0
 """How long an agent may take to accept a stream: its machine may be gone unnoticed."""

@@ -5,11 +5,6 @@ from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Final
 
-from nodestate.calls.audit import Audit, Entry
-from nodestate.calls.caller import Backend, caller_of
-from nodestate.calls.options import NO_SUCH_REGION
-from nodestate.calls.problems import INTERNAL, problem_of
-from nodestate.calls.waiting import is_fresh
 from nodestate.errors import (
     BehindError,
     FrameError,
@@ -18,7 +13,6 @@ from nodestate.errors import (
     RequestError,
 )
 from nodestate.model.command import AGENT_PREFIX
-from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import (
     CALL_BYTES_MAX,
     CALLS,
@@ -31,9 +25,15 @@ from nodestate.rpc.codec import (
     encode_in_pieces,
 )
 from nodestate.rpc.connection import Stream
-from nodestate.rpc.endpoints import ENDPOINTS, HARMLESS_WRITES, WRITES
-from nodestate.rpc.reports import ReportBatcher
-from nodestate.rpc.router import Router
+from nodestate.server.calls.audit import Audit, Entry
+from nodestate.server.calls.caller import Backend, caller_of
+from nodestate.server.calls.options import NO_SUCH_REGION
+from nodestate.server.calls.problems import INTERNAL, problem_of
+from nodestate.server.calls.waiting import is_fresh
+from nodestate.server.rpc.call import RpcCall
+from nodestate.server.rpc.endpoints import ENDPOINTS, HARMLESS_WRITES, WRITES
+from nodestate.server.rpc.reports import ReportBatcher
+from nodestate.server.rpc.router import Router
 from nodestate.wire.problems import NO_LEADER, Problem
 
 FRESHNESS_INTERVAL_S: Final = 0.5

@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from nodestate.calls.caller import Backend, ask_leader
-from nodestate.calls.waiting import is_fresh
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError
 from nodestate.model.liveness import Ping, ping_interval_s
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import SignsAnswer, SignsOfLife
 from nodestate.rpc.connection import Connection
+from nodestate.server.calls.caller import Backend, ask_leader
+from nodestate.server.calls.waiting import is_fresh
 
 TICK_S: Final = 0.25
 REPORT_S_MAX: Final = 1.0

@@ -14,7 +14,6 @@ from typing import Any, Final
 import structlog
 from typing_extensions import override
 
-from nodestate import server
 from nodestate.client.times import in_seconds
 from nodestate.config.sources import load_config
 from nodestate.history.file import HistoryFile
@@ -25,7 +24,9 @@ from nodestate.local.processes import (
     take_free_ports,
 )
 from nodestate.local.switches import SwitchedClock, SwitchedNetwork
-from nodestate.logs import LogFeed
+from nodestate.server import server
+from nodestate.system.logs import LogFeed
+from nodestate.system.tool_environment import bypassing_proxies, leading_to
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
 from nodestate.testing.simulated.disk import MemoryDisk
@@ -41,7 +42,6 @@ from nodestate.testing.simulated.stand_ins import (
 )
 from nodestate.testing.snapshots import Snapshot, lay_out_from
 from nodestate.testing.switches import SwitchedProcess
-from nodestate.tool_environment import bypassing_proxies, leading_to
 
 TIME_LIMIT_S: Final = 600.0
 POLL_S: Final = 0.25

@@ -21,7 +21,7 @@ import aiohttp.connector
 
 from nodestate.client import sync
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.resolving import ResolvingLoop
+from nodestate.system.resolving import ResolvingLoop
 from nodestate.testing.simulated.loop import START_NS, SimulationError
 from nodestate.testing.simulated.sockets import HOST, SocketLoop
 from nodestate.testing.simulated.stand_ins import SeededIds

@@ -16,10 +16,10 @@ from cluster.inside import stand_ins as lab
 from cluster.inside.orders import Action, DiskOrder, Effect, OrderFile, Orders
 from cluster.inside.power_loss import PAGE_BYTES, Shadow, lose_power
 from cluster.inside.stand_ins import CLOCK_ORDER, LabCalls, LabClock, LabPath
-from nodestate import portable
 from nodestate.errors import JournalError
 from nodestate.storage import directory, disk
 from nodestate.storage.disk import SystemDisk
+from nodestate.system import portable
 
 ALWAYS, NEVER = 0.0, 0.9
 

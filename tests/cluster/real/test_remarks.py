@@ -10,9 +10,9 @@ from cluster.real import stage as real_stage
 from cluster.real.run import recording, stage_for, wait_for_cluster
 from cluster.real.stage import NO_EXCEPTION, NO_LOGGED_LOSS
 from cluster.scenario import Scenario
-from nodestate.leader.guard import SERVICE_FAILED
-from nodestate.leader.rekeying import NOT_REKEYED
 from nodestate.raft.core import ENTRIES_LOST
+from nodestate.server.leader.guard import SERVICE_FAILED
+from nodestate.server.leader.rekeying import NOT_REKEYED
 from nodestate.wire.doctor import JOURNAL_LOST
 
 ALONE = Scenario(name="alone", servers=1)
@@ -39,7 +39,7 @@ def test_the_labs_patterns_match_the_leaders_log_messages():
 SETS_A_JOB_ASIDE = """
 import sys, structlog
 from nodestate.errors import JournalError
-from nodestate.logs import LogFeed, configure_logging
+from nodestate.system.logs import LogFeed, configure_logging
 configure_logging("info", "json", sys.stdout, LogFeed())
 structlog.get_logger().exception("evaluation failed", exc_info={}("x"), set_aside=True)
 """

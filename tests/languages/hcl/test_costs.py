@@ -12,10 +12,10 @@ from functools import cache
 
 import pytest
 
-from nodestate.hcl import values
-from nodestate.hcl.evaluator import Evaluator
-from nodestate.hcl.syntax import LimitError, Source
 from nodestate.jobspec import job_file
+from nodestate.languages.hcl import values
+from nodestate.languages.hcl.evaluator import Evaluator
+from nodestate.languages.hcl.syntax import LimitError, Source
 from tests.jobspec.reading import evaluated, read, task_with
 
 STEPS = 30_000

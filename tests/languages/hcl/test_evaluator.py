@@ -10,8 +10,8 @@ import sys
 
 import pytest
 
-from nodestate.hcl.functions import FUNCTIONS
-from nodestate.hcl.syntax import HclError
+from nodestate.languages.hcl.functions import FUNCTIONS
+from nodestate.languages.hcl.syntax import HclError
 from tests.jobspec.reading import FILES, evaluated, read, task_with
 from tests.runner import sweeps
 
@@ -134,7 +134,7 @@ TOO_MUCH = {
 }  # fmt: skip
 CAPPED = """
 import json, resource, sys
-from nodestate.hcl import scanner, values
+from nodestate.languages.hcl import scanner, values
 from tests.jobspec.reading import read
 scanner.TOKENS_MAX //= 5
 steps = values.STEPS_MAX

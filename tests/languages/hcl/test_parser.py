@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.errors import RequestError
-from nodestate.hcl.parser import (
+from nodestate.languages.hcl.parser import (
     DEPTH_MAX,
     TEXT_BYTES_MAX,
     TEXT_WORDS_MAX,
     parse_rules_text,
 )
-from nodestate.hcl.tree import Array, Body, Other
+from nodestate.languages.hcl.tree import Array, Body, Other
 
 
 def plain(value):

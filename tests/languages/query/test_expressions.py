@@ -3,12 +3,19 @@
 import pytest
 
 from nodestate.errors import RequestError
-from nodestate.query.expressions import (
+from nodestate.languages.query.expressions import (
     EXPRESSION_CHARACTERS_MAX,
     EXPRESSION_DEPTH_MAX,
     parse_expression,
 )
-from nodestate.query.tree import AllOf, AnyOf, Each, FieldMatch, MatchOperator, Negated
+from nodestate.languages.query.tree import (
+    AllOf,
+    AnyOf,
+    Each,
+    FieldMatch,
+    MatchOperator,
+    Negated,
+)
 
 
 def match(path, operator, value="", *, negated=False):

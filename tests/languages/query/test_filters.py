@@ -7,6 +7,12 @@ from hypothesis import given, strategies
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
+from nodestate.languages.query.filters import (
+    COLLECTIONS_MAX,
+    FILTERS_KEPT_MAX,
+    PATTERNS_MAX,
+    compile_filter,
+)
 from nodestate.model.job import Job, JobType, Task, TaskGroup
 from nodestate.model.node import (
     DrainStrategy,
@@ -15,12 +21,6 @@ from nodestate.model.node import (
     Node,
     NodeEvent,
     NodeStatus,
-)
-from nodestate.query.filters import (
-    COLLECTIONS_MAX,
-    FILTERS_KEPT_MAX,
-    PATTERNS_MAX,
-    compile_filter,
 )
 
 

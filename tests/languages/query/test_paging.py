@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.errors import RequestError
-from nodestate.query.paging import (
+from nodestate.languages.query.paging import (
     PER_PAGE_MAX,
     TOKEN_CHARACTERS_MAX,
     parse_per_page,

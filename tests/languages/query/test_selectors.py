@@ -3,6 +3,7 @@
 import pytest
 
 from nodestate.errors import RequestError
+from nodestate.languages.query.filters import ValueKind, find_selector
 from nodestate.model.node import (
     CpuResources,
     DeviceAttribute,
@@ -16,7 +17,6 @@ from nodestate.model.node import (
     NodeStatus,
 )
 from nodestate.model.text import Timestamp
-from nodestate.query.filters import ValueKind, find_selector
 
 NODE = Node(
     id="abc",

@@ -1,6 +1,6 @@
 """Record what the agent of Nomad 1.6.3 makes of `cases.txt`, into `recorded.json`.
 
-Run `.venv/bin/python -m tests.templating.record`, as root. It takes about two minutes.
+Run `.venv/bin/python -m tests.languages.templating.record`, as root. It takes about two minutes.
 """
 
 import json
@@ -12,8 +12,8 @@ import requests
 
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, play_in_box
-from tests.templating.cases import ENVIRONMENT, RECORDED, read_cases
+from tests.languages.templating.cases import ENVIRONMENT, RECORDED, read_cases
+from tests.server.rpc.box import Agent, play_in_box
 from tests.waiting import until
 
 TASKS_AT_ONCE = 8
@@ -167,7 +167,7 @@ def failure_of(allocation):
 
 if __name__ == "__main__":
     # The box imports the function by the name of its module.
-    from tests.templating import record as module
+    from tests.languages.templating import record as module
 
     with tempfile.TemporaryDirectory() as name:
         play_in_box(module.record, Path(name))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.templating import (
+from nodestate.languages.templating import (
     Dependency,
     Service,
     ServiceName,

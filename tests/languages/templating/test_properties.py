@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from nodestate.templating import (
+from nodestate.languages.templating import (
     FUNCTIONS,
     Dependency,
     Service,
@@ -17,8 +17,8 @@ from nodestate.templating import (
     parse,
     render,
 )
-from nodestate.templating.objects import METHODS
-from nodestate.templating.printing import date_of
+from nodestate.languages.templating.objects import METHODS
+from nodestate.languages.templating.printing import date_of
 
 SECRET = "hunter2"
 KNOWN = {

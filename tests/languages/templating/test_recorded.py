@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from nodestate.templating import (
+from nodestate.languages.templating import (
     FUNCTIONS,
     Service,
     ServiceName,
@@ -14,7 +14,7 @@ from nodestate.templating import (
     parse,
     render,
 )
-from tests.templating.cases import ENVIRONMENT, RECORDED, read_cases
+from tests.languages.templating.cases import ENVIRONMENT, RECORDED, read_cases
 
 CASES = read_cases()
 RECORDING = json.loads(RECORDED.read_text())

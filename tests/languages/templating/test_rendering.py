@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.templating import (
+from nodestate.languages.templating import (
     FUNCTIONS,
     Dependency,
     Service,
@@ -137,7 +137,7 @@ def test_no_error_of_a_function_shows_a_value(name):
 
 
 def test_the_manual_names_every_function_and_every_limit():
-    reference = Path(__file__).parents[2] / "docs/reference"
+    reference = Path(__file__).parents[3] / "docs/reference"
     page = (reference / "job-files.md").read_text("utf-8")
     section = page.partition("## The template language")[2].partition("All other")[0]
     bounds = (reference / "limits.md").read_text("utf-8")

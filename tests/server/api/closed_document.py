@@ -1,7 +1,7 @@
 """The OpenAPI document, made strict for tests: an answer may have no undocumented field."""
 
-from nodestate.api.openapi import describe
-from nodestate.api.routes import ROUTES
+from nodestate.server.api.openapi import describe
+from nodestate.server.api.routes import ROUTES
 
 
 def closed_document():

@@ -13,18 +13,11 @@ from typing import Any
 import pytest
 import structlog
 
-from nodestate.api.call import HttpBackend
-from nodestate.api.connections import ConnectionServer
-from nodestate.api.server import build_server
-from nodestate.calls.checkups import Checkups
-from nodestate.calls.keyring import Keyring, Members
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
 from nodestate.interfaces import ServerAddress
-from nodestate.logs import LogFeed
-from nodestate.metrics import MetricsRegistry
 from nodestate.model.command import UpdateNodeStatus
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node import NodeStatus
@@ -42,7 +35,14 @@ from nodestate.model.outcome import (
     TimersAnswer,
     TroublesAnswer,
 )
+from nodestate.replication.keyring import Keyring, Members
+from nodestate.server.api.call import HttpBackend
+from nodestate.server.api.connections import ConnectionServer
+from nodestate.server.api.server import build_server
+from nodestate.server.calls.checkups import Checkups
 from nodestate.storage.snapshots import DiskUpload
+from nodestate.system.logs import LogFeed
+from nodestate.system.metrics import MetricsRegistry
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.build import NODE_ID, SECRET_ID, group_body, node_body
 from tests.fakes import (
@@ -362,7 +362,7 @@ async def acl_api(make_api):
 @pytest.fixture
 async def guarded(acl_api):
     """An API with ACLs on, two nodes, two jobs and a token of every kind."""
-    from tests.api.guarding import guard  # noqa: PLC0415  it imports this module
+    from tests.server.api.guarding import guard  # noqa: PLC0415  it imports this module
 
     return await guard(acl_api)
 
@@ -370,7 +370,7 @@ async def guarded(acl_api):
 @pytest.fixture
 async def site():
     """A leader with its real services, and one node."""
-    from tests.api.leading import running_site  # noqa: PLC0415  as above
+    from tests.server.api.leading import running_site  # noqa: PLC0415  as above
 
     async with running_site() as running:
         yield running
@@ -455,7 +455,7 @@ def heartbeat_answer(api, asked):
 @pytest.fixture
 async def working(api):
     """An API whose state has one node, with two allocations of the job `web`."""
-    from tests.api.working import run_job  # noqa: PLC0415  as above
+    from tests.server.api.working import run_job  # noqa: PLC0415  as above
 
     await run_job(api, TaskGroups=[group_body(Count=2)])
     return api

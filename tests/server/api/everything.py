@@ -5,15 +5,15 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote
 
-from nodestate.api.route import READS
-from nodestate.api.routes import ROUTES
 from nodestate.errors import NoPathError
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer, request_bytes
-from tests.api.leading import service
-from tests.api.restoring import snapshot_of
-from tests.api.working import add_node, report, schedule, submit
+from nodestate.server.api.route import READS
+from nodestate.server.api.routes import ROUTES
 from tests.build import instance_body, job_body, node_body
 from tests.rows import assert_rows
+from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer, request_bytes
+from tests.server.api.leading import service
+from tests.server.api.restoring import snapshot_of
+from tests.server.api.working import add_node, report, schedule, submit
 
 ROUTE = {route.name: route for route in ROUTES}
 
@@ -388,9 +388,9 @@ async def acl_requests(guarded):
 def assert_each_route_is_asked(asked):
     """Fail if a route is not among the requests; `acl.bootstrap` is always sent apart."""
     assert_rows(
-        "particular_requests (or acl_requests) in tests/api/everything.py",
+        "particular_requests (or acl_requests) in tests/server/api/everything.py",
         {"acl.bootstrap", *(one.name for one in asked)},
-        "ROUTES in nodestate/api/endpoints/",
+        "ROUTES in nodestate/server/api/endpoints/",
         ROUTE,
     )
 

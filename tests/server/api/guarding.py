@@ -7,8 +7,6 @@ from nodestate.model.command import AdmitAgents, RegisterJob
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.working import DRIVERS, ROOM, add_namespaces, schedule
 from tests.build import job_body, node_body
 from tests.fsm.acls import (
     delete_tokens,
@@ -18,6 +16,8 @@ from tests.fsm.acls import (
     secret_of,
     uuid,
 )
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.server.api.working import DRIVERS, ROOM, add_namespaces, schedule
 
 READS_ALL = """
 namespace "*" { policy = "read" }

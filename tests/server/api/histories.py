@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.api.conftest import NODE_PATH
+from tests.server.api.conftest import NODE_PATH
 
 CLOSE = {"Eligibility": "ineligible"}
 OPEN = {"Eligibility": "eligible"}

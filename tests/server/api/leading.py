@@ -4,13 +4,13 @@ import asyncio
 import contextlib
 
 from nodestate.config.settings import ServerConfig
-from nodestate.leader.guard import SERVICE_FAILED
-from nodestate.leader.services import LeaderServices
 from nodestate.model.versions import LATEST_VERSION
-from tests.api.conftest import NODE_PATH, SECRET, logger_into, running_api
-from tests.api.working import add_node
+from nodestate.server.leader.guard import SERVICE_FAILED
+from nodestate.server.leader.services import LeaderServices
 from tests.build import group_body, job_body
 from tests.fakes import settle
+from tests.server.api.conftest import NODE_PATH, SECRET, logger_into, running_api
+from tests.server.api.working import add_node
 
 ROUND_S = 2.0
 """The time that passes in one round: enough for the leader to act on an agent's report."""

@@ -1,11 +1,11 @@
 """Sets up nodes, conditions and node rules behind the API, and takes the rules' steps."""
 
-from nodestate.calls.node_shapes import FilteredNode
+from nodestate.languages.query.filters import compile_filter
 from nodestate.model.command import ConditionReport, SetConditions
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Accepted
 from nodestate.planning.node_rules import standing_command, step_command
-from nodestate.query.filters import compile_filter
+from nodestate.wire.node_shapes import FilteredNode
 from tests.fsm.acls import uuid
 from tests.fsm.ruling import plan_rule
 

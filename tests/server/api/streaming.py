@@ -3,7 +3,7 @@
 import json
 from contextlib import asynccontextmanager
 
-from tests.api.conftest import request_bytes
+from tests.server.api.conftest import request_bytes
 
 PATH = "/v1/event/stream"
 

@@ -7,15 +7,15 @@ import asyncio
 import pytest
 
 from nodestate.acl.permissions import NOTHING, Identity, token_now
-from nodestate.api.routes import ROUTES
 from nodestate.fsm.state import ACL_ROLES, State
 from nodestate.model.acl import ANONYMOUS_TOKEN
 from nodestate.model.outcome import ReadResetFile
-from tests.api.aclworld import as_who, bootstrapped
-from tests.api.conftest import UNKNOWN_ID
-from tests.api.guarding import told
+from nodestate.server.api.routes import ROUTES
 from tests.fsm.acls import A1, new_token, put_tokens, token
 from tests.fsm.entries import Log
+from tests.server.api.aclworld import as_who, bootstrapped
+from tests.server.api.conftest import UNKNOWN_ID
+from tests.server.api.guarding import told
 
 
 def test_token_now_returns_the_stored_token_or_none_once_deleted():

@@ -3,9 +3,9 @@
 import pytest
 
 from nodestate.fsm.state import ACL_POLICIES
-from tests.api.aclworld import NODE_READ, bootstrapped
-from tests.api.conftest import READ_HEADERS
 from tests.model.recorded import RECORDED
+from tests.server.api.aclworld import NODE_READ, bootstrapped
+from tests.server.api.conftest import READ_HEADERS
 
 
 @pytest.fixture

@@ -2,14 +2,14 @@
 
 import pytest
 
-from nodestate.api import request_check
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.model.command import UpsertTokens
 from nodestate.model.encoding import MSGPACK
-from tests.api.aclworld import UNKNOWN_SECRET, as_who, bootstrapped
-from tests.api.conftest import READ_HEADERS
-from tests.api.guarding import told
-from tests.api.streaming import streaming
+from nodestate.server.api import request_check
+from tests.server.api.aclworld import UNKNOWN_SECRET, as_who, bootstrapped
+from tests.server.api.conftest import READ_HEADERS
+from tests.server.api.guarding import told
+from tests.server.api.streaming import streaming
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
 CHOSEN = "0f6c2f60-5c1f-4a1e-9d9f-1a2b3c4d5e6f"

@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from nodestate.calls.caller import ACLS_CAME_ON
 from nodestate.interfaces import Recovery
 from nodestate.model.acl import MANAGEMENT
-from tests.api.conftest import NODE_PATH, read_answer, request_bytes
-from tests.api.guarding import DENIED, DRAIN, lagging, registration, told
-from tests.api.restoring import restore, snapshot_of
+from nodestate.server.calls.caller import ACLS_CAME_ON
 from tests.fsm.acls import new_token, put_tokens, secret_of
+from tests.server.api.conftest import NODE_PATH, read_answer, request_bytes
+from tests.server.api.guarding import DENIED, DRAIN, lagging, registration, told
+from tests.server.api.restoring import restore, snapshot_of
 
 FIRST_TOKEN = put_tokens(new_token(1, type=MANAGEMENT, policies=None))
 WITH_TOKEN = {"X-Nomad-Token": secret_of(1)}

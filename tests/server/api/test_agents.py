@@ -9,7 +9,6 @@ import json
 import msgspec
 import pytest
 
-from nodestate.calls import agents as agent_calls
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from nodestate.model.command import RegisterNodes
@@ -24,16 +23,24 @@ from nodestate.model.outcome import (
     StartTimers,
     TimersAnswer,
 )
+from nodestate.server.calls import agents as agent_calls
 from nodestate.wire.nodes import NodeSent
 from nodestate.wire.problems import SHORTEST_BODIES
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
-from tests.api.guarding import READER, guard, told
-from tests.api.working import (
+from tests.build import node_body
+from tests.server.api.conftest import (
+    NODE_ID,
+    NODE_PATH,
+    OTHER_ID,
+    SECRET,
+    TTL_NS,
+    UNKNOWN_ID,
+)
+from tests.server.api.guarding import READER, guard, told
+from tests.server.api.working import (
     add_node,
     placed,
     submit,
 )
-from tests.build import node_body
 
 # What agents send: the rows N and NE, as changed on purpose.
 

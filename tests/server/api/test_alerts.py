@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 
-from nodestate.api.endpoints.alerts import SKIPPED_SHOWN_MAX, WRITES_AT_ONCE_MAX
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import (
     ConditionReport,
@@ -18,11 +17,12 @@ from nodestate.model.conditions import ALERTS_MAX
 from nodestate.model.node import CONDITIONS_MAX
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.guarding import KEY, READER, WRITER, lagging
-from tests.api.ruling import act, add_nodes, put_rule
+from nodestate.server.api.endpoints.alerts import SKIPPED_SHOWN_MAX, WRITES_AT_ONCE_MAX
 from tests.fsm.acls import delete_tokens, uuid
 from tests.fsm.saving import load, pieces_of
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.server.api.guarding import KEY, READER, WRITER, lagging
+from tests.server.api.ruling import act, add_nodes, put_rule
 
 PATH = "/v1/nodes/alertmanager"
 HOUR_S = 3600

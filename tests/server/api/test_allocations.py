@@ -5,14 +5,15 @@ from urllib.parse import quote
 import aiohttp
 import pytest
 
-from nodestate.api.endpoints import allocations as routes
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
 from nodestate.model.allocation import RUNNING
 from nodestate.model.command import CollectGarbage, DeregisterJob
 from nodestate.model.job import JobKey
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import (
+from nodestate.server.api.endpoints import allocations as routes
+from tests.build import group_body, job_body
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import (
     DRIVERS,
     ROOM,
     add_node,
@@ -24,7 +25,6 @@ from tests.api.working import (
     still_waits,
     submit,
 )
-from tests.build import group_body, job_body
 
 NODE_LIST = f"{NODE_PATH}/allocations"
 

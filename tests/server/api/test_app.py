@@ -8,11 +8,11 @@ import json
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
-from nodestate.api.routes import ROUTES
 from nodestate.fsm.state import NODES
-from tests.api.bad_bodies import junk, spoilt
-from tests.api.conftest import NODE_ID, SECRET, request_bytes, running_api
+from nodestate.server.api.routes import ROUTES
 from tests.build import node_body
+from tests.server.api.bad_bodies import junk, spoilt
+from tests.server.api.conftest import NODE_ID, SECRET, request_bytes, running_api
 from tests.waiting import DEADLINE_S
 
 METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH")

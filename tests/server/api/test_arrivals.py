@@ -9,12 +9,12 @@ from contextlib import ExitStack
 
 import pytest
 
-from nodestate.api import server
-from nodestate.api.overload import arrivals
-from nodestate.api.server import HttpListener
 from nodestate.config.settings import ServerConfig, split_address
-from tests.api.conftest import NODE_PATH, request_bytes, reset_at_close
+from nodestate.server.api import server
+from nodestate.server.api.overload import arrivals
+from nodestate.server.api.server import HttpListener
 from tests.fakes import settle
+from tests.server.api.conftest import NODE_PATH, request_bytes, reset_at_close
 from tests.waiting import DEADLINE_S
 
 WRITE = request_bytes("PUT", f"{NODE_PATH}/evaluate")

@@ -6,13 +6,13 @@ import threading
 
 import pytest
 
-from nodestate.calls import audit
-from nodestate.calls.audit import AuditFile, AuditLog, Entry, key_digest
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError
-from nodestate.metrics import MetricsRegistry
-from tests.api.conftest import NODE_PATH, SECRET, logger_into
+from nodestate.server.calls import audit
+from nodestate.server.calls.audit import AuditFile, AuditLog, Entry, key_digest
+from nodestate.system.metrics import MetricsRegistry
 from tests.fakes import FakeClock
+from tests.server.api.conftest import NODE_PATH, SECRET, logger_into
 from tests.waiting import DEADLINE_S, soon
 
 INELIGIBLE = {"Eligibility": "ineligible"}

@@ -7,10 +7,8 @@ import aiohttp
 import pytest
 
 from nodestate.acl.permissions import Resolver
-from nodestate.calls.authorization import FRESH_S_MAX
-from nodestate.calls.caller import caller_of, client_of
-from nodestate.calls.problems import NOT_CAUGHT_UP
 from nodestate.errors import NoLeaderError
+from nodestate.formats.secret import Secret
 from nodestate.fsm.state import State
 from nodestate.model.acl import CLIENT, MANAGEMENT, ACLToken, secret_digest
 from nodestate.model.command import (
@@ -23,9 +21,23 @@ from nodestate.model.command import (
 from nodestate.model.node import Node
 from nodestate.model.node_id import node_key
 from nodestate.model.text import Timestamp
-from nodestate.secret import Secret
+from nodestate.server.calls.authorization import FRESH_S_MAX
+from nodestate.server.calls.caller import caller_of, client_of
+from nodestate.server.calls.problems import NOT_CAUGHT_UP
 from nodestate.tls.contexts import http_context
-from tests.api.conftest import (
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.build import job_body, new_state
+from tests.fakes import FakeClock
+from tests.fsm.acls import (
+    change_token,
+    delete_tokens,
+    new_token,
+    put_policies,
+    put_tokens,
+    secret_of,
+    uuid,
+)
+from tests.server.api.conftest import (
     NODE_ID,
     NODE_PATH,
     OTHER_ID,
@@ -34,7 +46,7 @@ from tests.api.conftest import (
     read_answer,
     request_bytes,
 )
-from tests.api.guarding import (
+from tests.server.api.guarding import (
     DENIED,
     DRAIN,
     IN_TEAM,
@@ -52,21 +64,9 @@ from tests.api.guarding import (
     registration,
     told,
 )
-from tests.api.restoring import snapshot_of
-from tests.api.test_listener import config, trusting
-from tests.api.working import schedule
-from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.build import job_body, new_state
-from tests.fakes import FakeClock
-from tests.fsm.acls import (
-    change_token,
-    delete_tokens,
-    new_token,
-    put_policies,
-    put_tokens,
-    secret_of,
-    uuid,
-)
+from tests.server.api.restoring import snapshot_of
+from tests.server.api.test_listener import config, trusting
+from tests.server.api.working import schedule
 from tests.waiting import DEADLINE_S
 
 # Who asks

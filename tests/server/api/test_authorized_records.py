@@ -6,10 +6,12 @@ from urllib.parse import unquote
 
 import pytest
 
-from nodestate.api.routes import ROUTES
 from nodestate.model.command import PurgeNodes, RegisterNodes, Registration
 from nodestate.model.node_id import node_key
-from tests.api.conftest import (
+from nodestate.server.api.routes import ROUTES
+from tests.build import group_body, job_body, node_body
+from tests.fsm.acls import new_token, put_policies, put_tokens, secret_of, uuid
+from tests.server.api.conftest import (
     NODE_ID,
     NODE_PATH,
     OTHER_ID,
@@ -18,7 +20,7 @@ from tests.api.conftest import (
     read_answer,
     request_bytes,
 )
-from tests.api.guarding import (
+from tests.server.api.guarding import (
     DENIED,
     DRAIN,
     IN_TEAM,
@@ -33,8 +35,6 @@ from tests.api.guarding import (
     registration,
     told,
 )
-from tests.build import group_body, job_body, node_body
-from tests.fsm.acls import new_token, put_policies, put_tokens, secret_of, uuid
 
 # Nodes
 

@@ -7,12 +7,12 @@ import asyncio
 
 import pytest
 
-from nodestate.calls.problems import NOT_CAUGHT_UP
-from nodestate.calls.waiting import STOPPING_S_MAX
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.guarding import READER, WRITER, guard, told
-from tests.api.working import report
+from nodestate.server.calls.problems import NOT_CAUGHT_UP
+from nodestate.server.calls.waiting import STOPPING_S_MAX
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.server.api.guarding import READER, WRITER, guard, told
+from tests.server.api.working import report
 from tests.waiting import DEADLINE_S
 
 OTHER_PATH = f"/v1/node/{OTHER_ID}"

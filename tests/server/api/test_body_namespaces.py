@@ -4,8 +4,8 @@ rights are checked.
 
 import pytest
 
-from tests.api.guarding import KINDS
 from tests.build import job_body
+from tests.server.api.guarding import KINDS
 
 MANAGER = KINDS["management"]
 TWIN = {"Type": "batch", "ParameterizedJob": {}}

@@ -4,20 +4,24 @@ import gc
 
 import pytest
 
-from nodestate.api import lists
-from nodestate.api.replies import Body
 from nodestate.model.allocation import Allocation
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
 from nodestate.model.node import Node
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
-from tests.api.conftest import NODE_ID
-from tests.api.following import install_snapshot
-from tests.api.working import report, run_job, schedule, submit
+from nodestate.server.api import lists
+from nodestate.server.api.replies import Body
+from tests.server.api.conftest import NODE_ID
+from tests.server.api.following import install_snapshot
+from tests.server.api.working import report, run_job, schedule, submit
 from tests.steps import finish
 
 KEPT = (Node, Job, Allocation, Evaluation, Body)
-HOLDERS = ("nodestate.api.lists", "nodestate.api.view", "nodestate.api.views")
+HOLDERS = (
+    "nodestate.server.api.lists",
+    "nodestate.server.api.view",
+    "nodestate.server.api.views",
+)
 
 
 def cached(api):

@@ -8,9 +8,9 @@ import pytest
 from nodestate.model.batch import Periodic
 from nodestate.model.command import RegisterJob
 from nodestate.model.job import JobType
-from tests.api.working import submit
 from tests.build import group_body, job_body
 from tests.planning.works import job
+from tests.server.api.working import submit
 
 CLOCK = {"Type": "batch", "Periodic": {"Specs": ["@daily"]}}
 PRINT = {"Type": "batch", "ParameterizedJob": {}}

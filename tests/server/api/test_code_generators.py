@@ -5,9 +5,9 @@ from collections import Counter
 
 import pytest
 
-from nodestate.api.openapi import describe
-from nodestate.api.routes import ROUTES
-from tests.api.closed_document import closed_document
+from nodestate.server.api.openapi import describe
+from nodestate.server.api.routes import ROUTES
+from tests.server.api.closed_document import closed_document
 
 DOCUMENT = describe(ROUTES)
 SCHEMAS = DOCUMENT["components"]["schemas"]

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from nodestate.interfaces import ServerAddress
 from nodestate.model.command import ReportAllocations
-from tests.api.commands import READ_NEW, READ_OLD, TOOLS, drain
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
-from tests.api.working import add_node, schedule, submit
 from tests.planning.clusters import Cluster
+from tests.server.api.commands import READ_NEW, READ_OLD, TOOLS, drain
+from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET
+from tests.server.api.working import add_node, schedule, submit
 from tests.waiting import DEADLINE_S
 
 OTHER_SERVER = ServerAddress("server2", "127.0.0.1:5647", "127.0.0.1:5646")

@@ -11,19 +11,26 @@ from urllib.parse import quote
 import pytest
 
 from nodestate.agents.links import HttpLink
-from nodestate.api.endpoints.metrics.gauges import NAMES_MAX
 from nodestate.client import Client
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import ConditionReport, SetConditions, SuspectNodes
 from nodestate.model.node import CONDITIONS_MAX
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.guarding import KEY, OTHER_SECRET, READER, WRITER, lagging, put_while
-from tests.api.restoring import restore, snapshot_of
-from tests.api.streaming import streaming
+from nodestate.server.api.endpoints.metrics.gauges import NAMES_MAX
 from tests.fsm.acls import delete_tokens, uuid
 from tests.fsm.entries import purge
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.server.api.guarding import (
+    KEY,
+    OTHER_SECRET,
+    READER,
+    WRITER,
+    lagging,
+    put_while,
+)
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.streaming import streaming
 
 DISK = f"{NODE_PATH}/condition/disk"
 FULL = {"Healthy": False, "Message": "98 % used", "Source": "df"}

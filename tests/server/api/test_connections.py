@@ -7,12 +7,17 @@ from contextlib import suppress
 
 import pytest
 
-from nodestate.api import connections, request as api_request
-from nodestate.api.connections import Connection
-from nodestate.calls.sockets import address_of
-from tests.api.conftest import NODE_PATH, read_answer, request_bytes, reset_at_close
+from nodestate.server.api import connections, request as api_request
+from nodestate.server.api.connections import Connection
+from nodestate.server.calls.sockets import address_of
 from tests.build import node_body
 from tests.fakes import settle
+from tests.server.api.conftest import (
+    NODE_PATH,
+    read_answer,
+    request_bytes,
+    reset_at_close,
+)
 from tests.waiting import DEADLINE_S
 
 PUT = b"PUT %b HTTP/1.1\r\nHost: localhost\r\n%b\r\n"

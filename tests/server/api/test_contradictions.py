@@ -3,10 +3,16 @@
 import asyncio
 
 from nodestate.model.node import REVISION
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.everything import BOOTSTRAP, MANAGER, QuietAgents, fill, warnings_of
-from tests.api.working import register_services, submit
 from tests.build import external_body, job_body, node_body
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.server.api.everything import (
+    BOOTSTRAP,
+    MANAGER,
+    QuietAgents,
+    fill,
+    warnings_of,
+)
+from tests.server.api.working import register_services, submit
 
 ITEMS = {"Items": {"a": "new"}}
 VARIABLE = "/v1/var/app/config"

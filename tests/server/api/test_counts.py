@@ -8,9 +8,9 @@ import sys
 import pytest
 
 from nodestate.jobspec import rules
-from tests.api.aclworld import bootstrapped
-from tests.api.conftest import NODE_PATH, SECRET
 from tests.build import job_body
+from tests.server.api.aclworld import bootstrapped
+from tests.server.api.conftest import NODE_PATH, SECRET
 
 MANY = 12_000
 BLOCKS, TEXTS = [{"Name": "a"}] * MANY, ["a"] * MANY

@@ -4,9 +4,9 @@ import pytest
 
 from nodestate.cli.node.previews import preview_text
 from nodestate.wire.nodes import PreviewShown, ProspectShown
-from tests.api.conftest import NODE_ID, OTHER_ID
-from tests.api.working import DRIVERS, ROOM, schedule, submit
 from tests.build import group_body
+from tests.server.api.conftest import NODE_ID, OTHER_ID
+from tests.server.api.working import DRIVERS, ROOM, schedule, submit
 
 STICKY = {"EphemeralDisk": {"Sticky": True}}
 MIGRATING = {"EphemeralDisk": {"Migrate": True}}

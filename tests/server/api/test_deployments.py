@@ -5,14 +5,14 @@ import json
 
 import pytest
 
-from nodestate.api.endpoints.deployments import _WAITS
-from nodestate.api.endpoints.jobs.writes import JOB_AND_VERSION
 from nodestate.model.command import DeregisterJob
 from nodestate.planning.deployments import DeploymentWaits
-from tests.api.conftest import UNKNOWN_ID
-from tests.api.guarding import KINDS
-from tests.api.leading import BROKEN, service
-from tests.api.working import schedule, still_waits, submit
+from nodestate.server.api.endpoints.deployments import _WAITS
+from nodestate.server.api.endpoints.jobs.writes import JOB_AND_VERSION
+from tests.server.api.conftest import UNKNOWN_ID
+from tests.server.api.guarding import KINDS
+from tests.server.api.leading import BROKEN, service
+from tests.server.api.working import schedule, still_waits, submit
 
 GROUP = {"Target": {"Group": "grp"}}
 

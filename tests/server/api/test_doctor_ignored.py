@@ -3,9 +3,9 @@
 from msgspec.structs import replace
 
 from nodestate.acl.permissions import Permissions
-from nodestate.api.endpoints.doctor.rule_findings import find_notes
 from nodestate.model.job import JobStatus
-from tests.api.working import submit
+from nodestate.server.api.endpoints.doctor.rule_findings import find_notes
+from tests.server.api.working import submit
 from tests.steps import finish
 
 REGIONS = {"Regions": [{"Name": "a"}]}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.api.conftest import NODE_ID, OTHER_ID
+from tests.server.api.conftest import NODE_ID, OTHER_ID
 
 
 def drivers(name, description):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.api.ruling import add_nodes, put_rule, tell
+from tests.server.api.ruling import add_nodes, put_rule, tell
 
 
 @pytest.mark.parametrize("has_rule", [False, True])

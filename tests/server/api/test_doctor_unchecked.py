@@ -3,8 +3,8 @@
 from nodestate.errors import OutcomeUnknownError
 from nodestate.model.command import ConditionReport, SetConditions
 from nodestate.model.node_id import node_key
-from tests.api.conftest import NODE_ID
-from tests.api.guarding import KINDS, guard
+from tests.server.api.conftest import NODE_ID
+from tests.server.api.guarding import KINDS, guard
 
 NODES = "Nodes and node rules were not checked"
 JOBS = "Jobs were not checked in every namespace"

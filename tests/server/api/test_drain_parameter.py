@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.api.conftest import NODE_PATH
-from tests.api.everything import warnings_of
+from tests.server.api.conftest import NODE_PATH
+from tests.server.api.everything import warnings_of
 
 HOUR_NS = 3_600_000_000_000
 GENTLE = {"DrainSpec": {"Deadline": HOUR_NS, "IgnoreSystemJobs": True}}

@@ -5,17 +5,24 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api.endpoints.drains import UNRELATED_S, _verdict_shown
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation, TaskEvent, TaskState
 from nodestate.model.command import CollectGarbage
 from nodestate.model.node_id import node_key
 from nodestate.planning.gaps import Gap, Verdict
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.guarding import told
-from tests.api.working import add_node, placed, run_job, schedule, still_waits, submit
+from nodestate.server.api.endpoints.drains import UNRELATED_S, _verdict_shown
 from tests.build import group_body
 from tests.fakes import START_NS
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.server.api.guarding import told
+from tests.server.api.working import (
+    add_node,
+    placed,
+    run_job,
+    schedule,
+    still_waits,
+    submit,
+)
 
 HOUR = 3_600_000_000_000
 DRAIN = f"{NODE_PATH}/drain"
@@ -387,7 +394,7 @@ async def test_a_bad_preview_is_refused(working, body, status, text):
 async def test_a_limit_refuses_a_preview_but_not_the_view_of_a_drain(
     working, monkeypatch, limit, status
 ):
-    monkeypatch.setattr(f"nodestate.api.endpoints.drains.{limit}", 0)
+    monkeypatch.setattr(f"nodestate.server.api.endpoints.drains.{limit}", 0)
 
     answer = await working.put(PREVIEW, {"NodeIDs": [NODE_ID]})
 

@@ -4,11 +4,11 @@ state and over RPC.
 
 import pytest
 
-from nodestate.calls.node_shapes import full_node, node_stub
-from tests.api.conftest import NODE_ID, NODE_PATH
-from tests.api.streaming import streaming
-from tests.api.working import evaluations, schedule, submit
+from nodestate.wire.node_shapes import full_node, node_stub
 from tests.build import external_body
+from tests.server.api.conftest import NODE_ID, NODE_PATH
+from tests.server.api.streaming import streaming
+from tests.server.api.working import evaluations, schedule, submit
 
 EMPTY = {"Attributes": {}, "Drivers": {}, "Meta": {}}
 

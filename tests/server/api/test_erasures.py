@@ -9,13 +9,13 @@ import pytest
 
 from nodestate.history.kinds import KINDS
 from nodestate.model.command import CollectGarbage
-from tests.api.conftest import NODE_PATH
-from tests.api.histories import entries, write_down
-from tests.api.streaming import streaming
-from tests.api.test_past import Witness
-from tests.api.working import add_node, report, schedule, submit
 from tests.history.test_erasing import PASSWORD, has_password
 from tests.runner import sweeps
+from tests.server.api.conftest import NODE_PATH
+from tests.server.api.histories import entries, write_down
+from tests.server.api.streaming import streaming
+from tests.server.api.test_past import Witness
+from tests.server.api.working import add_node, report, schedule, submit
 
 PATH = "/v1/history/erasures"
 LEAKING = {"Type": "batch", "ParameterizedJob": {}, "Meta": {"a": PASSWORD}}

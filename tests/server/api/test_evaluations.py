@@ -4,13 +4,13 @@ from urllib.parse import quote
 
 import pytest
 
-from nodestate.api.endpoints import allocations as routes
 from nodestate.client import ONCE, Client
 from nodestate.fsm.evaluations import BROKER_IS_ENABLED
-from tests.api.conftest import UNKNOWN_ID
-from tests.api.working import evaluations, report, run_job, schedule, submit
+from nodestate.server.api.endpoints import allocations as routes
 from tests.build import group_body
 from tests.fakes import lose_leader_after
+from tests.server.api.conftest import UNKNOWN_ID
+from tests.server.api.working import evaluations, report, run_job, schedule, submit
 
 PENDING = 'Status == "pending"'
 

@@ -10,19 +10,9 @@ import pytest
 
 from nodestate.acl.permissions import MANAGEMENT, Permissions
 from nodestate.acl.policies import parse_policy
-from nodestate.api import event_lines
-from nodestate.api.event_lines import (
-    NOTHING,
-    EventLines,
-    Outline,
-    encode_event,
-    error_line,
-    outline,
-    select,
-    streamed,
-)
+from nodestate.changes.event_buffer import UNTOLD, Recorded, decode_entry, encode_entry
 from nodestate.errors import RequestError
-from nodestate.event_buffer import UNTOLD, Recorded, decode_entry, encode_entry
+from nodestate.formats.secret import Secret
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment
@@ -75,7 +65,17 @@ from nodestate.model.job import Job
 from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.service import ServiceInstance
 from nodestate.model.variable import Variable
-from nodestate.secret import Secret
+from nodestate.server.api import event_lines
+from nodestate.server.api.event_lines import (
+    NOTHING,
+    EventLines,
+    Outline,
+    encode_event,
+    error_line,
+    outline,
+    select,
+    streamed,
+)
 from tests.build import new_state
 from tests.rows import assert_rows
 
@@ -406,24 +406,24 @@ def test_every_event_type_has_a_topic_or_is_listed_as_untold():
     told = {kind for kinds in KINDS_OF_TOPIC.values() for kind in kinds}
 
     assert_rows(
-        "a Topic in nodestate/api/views.py (or, if the stream must not show it, "
-        "UNTOLD in nodestate/event_buffer.py)",
+        "a Topic in nodestate/server/api/views.py (or, if the stream must not show it, "
+        "UNTOLD in nodestate/changes/event_buffer.py)",
         told | UNTOLD | {StateRestored},
         "the union Event in nodestate/model/event.py",
         get_args(Event),
     )
     assert not told & UNTOLD
     assert_rows(
-        "TOLD (or, for a side effect, CONSEQUENCES) in tests/api/test_event_lines.py",
+        "TOLD (or, for a side effect, CONSEQUENCES) in tests/server/api/test_event_lines.py",
         {type(event) for event, *_ in TOLD + CONSEQUENCES},
-        "a Topic in nodestate/api/views.py",
+        "a Topic in nodestate/server/api/views.py",
         told,
     )
 
 
 def documented_types():
     """Return `Topic/Type` for each type in the manual's table; `…` stands for the topic."""
-    page = (Path(__file__).parents[2] / "docs/reference/http.md").read_text("utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/http.md").read_text("utf-8")
     table = page.partition("| Topic | Types |")[2].partition("\n\n")[0]
     found = set()
     for row in table.splitlines()[2:]:
@@ -448,7 +448,7 @@ def test_the_manual_lists_the_types_of_each_topic_and_no_others():
     assert_rows(
         'the table under "Events" in docs/reference/http.md',
         documented_types(),
-        "a Topic in nodestate/api/views.py",
+        "a Topic in nodestate/server/api/views.py",
         sent,
     )
 

@@ -5,9 +5,18 @@ import asyncio
 import msgspec
 import pytest
 
-from nodestate.api import replies
-from nodestate.api.endpoints import events
-from nodestate.api.endpoints.events import (
+from nodestate.changes.event_buffer import (
+    Recorded,
+    StoredEvents,
+    decode_entry,
+    encode_entry,
+)
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.event import StateRestored
+from nodestate.model.text import Timestamp, format_rfc3339
+from nodestate.server.api import replies
+from nodestate.server.api.endpoints import events
+from nodestate.server.api.endpoints.events import (
     CUT_OFF,
     ENDED,
     HEARTBEAT_S,
@@ -15,15 +24,7 @@ from nodestate.api.endpoints.events import (
     STOPPING,
     TOO_SLOW,
 )
-from nodestate.calls.waiting import JITTER_PART
-from nodestate.event_buffer import Recorded, StoredEvents, decode_entry, encode_entry
-from nodestate.model.encoding import MSGPACK
-from nodestate.model.event import StateRestored
-from nodestate.model.text import Timestamp, format_rfc3339
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID
-from tests.api.guarding import DRAIN, KINDS, READER, told
-from tests.api.streaming import PATH, in_go, streaming
-from tests.api.working import run_job
+from nodestate.server.calls.waiting import JITTER_PART
 from tests.build import node_body
 from tests.fsm.acls import (
     change_token,
@@ -34,6 +35,10 @@ from tests.fsm.acls import (
     secret_of,
     uuid,
 )
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID
+from tests.server.api.guarding import DRAIN, KINDS, READER, told
+from tests.server.api.streaming import PATH, in_go, streaming
+from tests.server.api.working import run_job
 from tests.waiting import DEADLINE_S
 
 TOPIC = "topic=Node"

@@ -5,10 +5,10 @@ import re
 import pytest
 
 from nodestate.model.text import format_rfc3339
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.leading import leading_api
-from tests.api.working import ROOM, add_node
 from tests.build import SECOND_NS, group_body, id_of, job_body
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.server.api.leading import leading_api
+from tests.server.api.working import ROOM, add_node
 
 EXTERNAL = [id_of(number) for number in range(1, 13)]
 PATH = f"/v1/node/{EXTERNAL[0]}"
@@ -94,7 +94,7 @@ async def test_an_external_nodes_drain_hold_and_condition_expire_and_it_stays_re
 @pytest.mark.sweep
 @pytest.mark.parametrize("how", [{}, {"Lost": True}, {"Parallel": 1}, {"Parallel": 5}])
 async def test_a_preview_finds_only_the_work_of_ordinary_nodes(site, monkeypatch, how):
-    monkeypatch.setattr("nodestate.api.endpoints.drains.PREVIEW_WORK_MAX", 3000)
+    monkeypatch.setattr("nodestate.server.api.endpoints.drains.PREVIEW_WORK_MAX", 3000)
     api = site.api
     for one in EXTERNAL:
         await add_external(api, one, NodeResources=ROOM)

@@ -10,12 +10,14 @@ import msgspec
 import pytest
 
 from nodestate.agents.identities import FleetSpec, identities
-from nodestate.api.call import HttpCall
-from nodestate.api.warnings import WARNINGS_MAX
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.warnings import WARNINGS_MAX
 from nodestate.tls.contexts import Holder
 from nodestate.wire.nodes import NodeSent
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.guarding import (
+from tests.build import SECOND_NS, external_body, node_body
+from tests.fsm.acls import delete_tokens, uuid
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.server.api.guarding import (
     DENIED,
     KINDS,
     NEW_NODE,
@@ -24,9 +26,7 @@ from tests.api.guarding import (
     registration,
     told,
 )
-from tests.api.histories import entries
-from tests.build import SECOND_NS, external_body, node_body
-from tests.fsm.acls import delete_tokens, uuid
+from tests.server.api.histories import entries
 
 NODES = "/v1/nodes"
 

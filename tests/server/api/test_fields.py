@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.api.conftest import NODE_ID, OTHER_ID
-from tests.api.working import ROOM, report, run_job
+from tests.server.api.conftest import NODE_ID, OTHER_ID
+from tests.server.api.working import ROOM, report, run_job
 
 
 @pytest.fixture

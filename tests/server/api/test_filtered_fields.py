@@ -5,14 +5,14 @@ from urllib.parse import quote
 
 import pytest
 
-from nodestate.calls.rule_filters import RuleFilter
 from nodestate.model.command import TakeRuleStep
 from nodestate.model.node_id import node_key
 from nodestate.model.node_rule import NodeRule, Step
-from tests.api.conftest import NODE_ID
-from tests.api.everything import BOOTSTRAP, MANAGER, fill
-from tests.api.working import register_services, submit
+from nodestate.server.calls.rule_filters import RuleFilter
 from tests.build import external_body
+from tests.server.api.conftest import NODE_ID
+from tests.server.api.everything import BOOTSTRAP, MANAGER, fill
+from tests.server.api.working import register_services, submit
 
 TESTS_PER_FILTER = 12
 WORK = {

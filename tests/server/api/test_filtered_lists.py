@@ -7,10 +7,12 @@ from urllib.parse import urlencode
 
 import pytest
 
-from nodestate.api import kept_filters, lists, views
-from nodestate.calls import changes
-from nodestate.query.filters import Filter
-from tests.api.following import (
+from nodestate.languages.query.filters import Filter
+from nodestate.server.api import kept_filters, lists, views
+from nodestate.server.calls import changes
+from tests.build import id_of, key
+from tests.fsm.acls import put_policies
+from tests.server.api.following import (
     RACK_1,
     nodes_path,
     purge,
@@ -18,11 +20,9 @@ from tests.api.following import (
     register,
     set_closed,
 )
-from tests.api.guarding import IN_TEAM, KINDS
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import placed, report, run_job, still_waits
-from tests.build import id_of, key
-from tests.fsm.acls import put_policies
+from tests.server.api.guarding import IN_TEAM, KINDS
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import placed, report, run_job, still_waits
 
 FLEET = 600
 

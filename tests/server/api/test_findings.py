@@ -2,10 +2,10 @@
 
 import pytest
 
-from nodestate.api.endpoints.doctor.findings import Facts, ServerFacts, diagnose
-from nodestate.calls.checkups import Checkup
 from nodestate.model.text import Timestamp
 from nodestate.raft.members import VOTERS_MAX
+from nodestate.server.api.endpoints.doctor.findings import Facts, ServerFacts, diagnose
+from nodestate.server.calls.checkups import Checkup
 
 SILENT = {"answers": False}
 NO_SPARE = "If one more server fails, nothing can be changed"

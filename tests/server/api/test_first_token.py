@@ -11,9 +11,9 @@ from nodestate.model.command import BootstrapByDigest
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import NOT_LIVE
-from tests.api.aclworld import UNKNOWN_SECRET, Acls, as_who
-from tests.api.restoring import SNAPSHOT, snapshot_of
 from tests.fsm.acls import bootstrap, new_token, put_tokens, secret_of, uuid
+from tests.server.api.aclworld import UNKNOWN_SECRET, Acls, as_who
+from tests.server.api.restoring import SNAPSHOT, snapshot_of
 
 SECRET = secret_of(7)
 SELF = "/v1/acl/token/self"

@@ -8,9 +8,10 @@ from collections import Counter
 
 import pytest
 
-from nodestate.calls import changes
-from nodestate.query import filters
-from tests.api.following import (
+from nodestate.languages.query import filters
+from nodestate.server.calls import changes
+from tests.fakes import settle
+from tests.server.api.following import (
     RACK_1,
     Cache,
     install_snapshot,
@@ -20,8 +21,7 @@ from tests.api.following import (
     put_node,
     set_closed,
 )
-from tests.api.restoring import restore, snapshot_of
-from tests.fakes import settle
+from tests.server.api.restoring import restore, snapshot_of
 
 OPEN_IN_RACK_1 = f'{RACK_1} and SchedulingEligibility == "eligible"'
 QUESTIONS = (

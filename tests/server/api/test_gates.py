@@ -12,21 +12,21 @@ from urllib.parse import quote
 
 import pytest
 
-from nodestate.api import lists
-from nodestate.api.kept_filters import KeptFilters
-from nodestate.api.lists import TableLists
-from nodestate.api.middleware import Middleware
-from nodestate.api.overload import request_kinds
-from nodestate.api.overload.gates import (
+from nodestate.client import ONCE, Client
+from nodestate.errors import OutcomeUnknownError, ResponseError
+from nodestate.server.api import lists
+from nodestate.server.api.kept_filters import KeptFilters
+from nodestate.server.api.lists import TableLists
+from nodestate.server.api.middleware import Middleware
+from nodestate.server.api.overload import request_kinds
+from nodestate.server.api.overload.gates import (
     ADMITTED_PER_ITERATION_MAX,
     ITERATION_S_MAX,
     Gate,
 )
-from nodestate.calls import services as registry
-from nodestate.client import ONCE, Client
-from nodestate.errors import OutcomeUnknownError, ResponseError
-from tests.api.conftest import NODE_PATH, SECRET, read_answer, request_bytes
-from tests.api.guarding import KINDS
+from nodestate.server.calls import services as registry
+from tests.server.api.conftest import NODE_PATH, SECRET, read_answer, request_bytes
+from tests.server.api.guarding import KINDS
 from tests.waiting import DEADLINE_S
 
 CLIENTS = 3 * ADMITTED_PER_ITERATION_MAX + 1

@@ -8,17 +8,23 @@ import pytest
 from hypothesis import given, strategies as st
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from nodestate.api import origins, rates as api_rates
-from nodestate.api.middleware import PARAMETERS_MAX
-from nodestate.api.origins import OriginCheck
-from nodestate.api.rates import BURST_S, RequestRates
-from nodestate.calls.caller import WaiterCounts
 from nodestate.config.settings import ServerConfig, ServerEntry
+from nodestate.server.api import origins, rates as api_rates
+from nodestate.server.api.middleware import PARAMETERS_MAX
+from nodestate.server.api.origins import OriginCheck
+from nodestate.server.api.rates import BURST_S, RequestRates
+from nodestate.server.calls.caller import WaiterCounts
 from nodestate.wire.problems import ProblemError
-from tests.api.aclworld import UNKNOWN_SECRET, bootstrapped
-from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, read_answer, request_bytes
 from tests.build import node_body
 from tests.fakes import FakeClock, settle
+from tests.server.api.aclworld import UNKNOWN_SECRET, bootstrapped
+from tests.server.api.conftest import (
+    NODE_ID,
+    NODE_PATH,
+    SECRET,
+    read_answer,
+    request_bytes,
+)
 
 INELIGIBLE = {"Eligibility": "ineligible"}
 KEY = "one-key-of-mine"

@@ -12,18 +12,21 @@ from contextlib import ExitStack
 import pytest
 import uvloop
 
-from nodestate.api.middleware import Middleware
-from nodestate.api.overload import arrivals
-from nodestate.api.replies import Body, Reply
-from nodestate.api.request import is_from_our_client
-from nodestate.api.server import HttpListener
 from nodestate.client import Client
 from nodestate.client.transport import ONCE
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig, split_address
 from nodestate.errors import NoLeaderError, UnreachableError
+from nodestate.server.api.middleware import Middleware
+from nodestate.server.api.overload import arrivals
+from nodestate.server.api.replies import Body, Reply
+from nodestate.server.api.request import is_from_our_client
+from nodestate.server.api.server import HttpListener
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
-from tests.api.conftest import (
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.fakes import settle
+from tests.fsm.acls import uuid
+from tests.server.api.conftest import (
     NODE_PATH,
     SECRET,
     node_body,
@@ -31,9 +34,6 @@ from tests.api.conftest import (
     reset_at_close,
     running_api,
 )
-from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.fakes import settle
-from tests.fsm.acls import uuid
 
 HEALTH = request_bytes("GET", "/v1/agent/health")
 REPORT = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]})
@@ -507,7 +507,7 @@ def test_time_without_leader_contact_is_not_counted_after_the_absence_tracker_st
 def test_a_half_closed_report_that_sat_in_the_backlog_during_a_server_freeze_is_dropped(
     monkeypatch,
 ):
-    monkeypatch.setattr("nodestate.api.server.ACCEPTS_PER_ITERATION_MAX", 0)
+    monkeypatch.setattr("nodestate.server.api.server.ACCEPTS_PER_ITERATION_MAX", 0)
 
     async def test(api):
         client = finish(api.connect(), REPORT)

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import uvloop
 
-from nodestate.api.overload.hellos import SPARE_DESCRIPTORS, Hellos
+from nodestate.server.api.overload.hellos import SPARE_DESCRIPTORS, Hellos
 from tests.fakes import FakeClock, settle
 
 RECORD = b"\x16\x03\x01\x00\x64" + bytes(100)
@@ -113,7 +113,7 @@ def test_a_stop_hands_a_waiting_socket_over():
 def test_with_few_descriptors_a_socket_awaiting_its_tls_hello_is_closed_only_if_many_wait(
     monkeypatch, later_count, is_closed
 ):
-    monkeypatch.setattr("nodestate.calls.sockets.most_with_clients", lambda: 0)
+    monkeypatch.setattr("nodestate.server.calls.sockets.most_with_clients", lambda: 0)
 
     async def test(case):
         case.begin()

@@ -9,13 +9,13 @@ from nodestate.fsm.tables import Change
 from nodestate.history import kinds, reading, recorder
 from nodestate.model.text import format_rfc3339
 from nodestate.wire.nodes import REASON_CHARACTERS_MAX
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
-from tests.api.everything import ROUTE, fill, requests
-from tests.api.guarding import IN_TEAM, KINDS
-from tests.api.histories import CLOSE, OPEN, entries, set_node, write_down
-from tests.api.working import add_node, report, run_job, still_waits, submit
 from tests.build import node_body
 from tests.fsm.acls import delete_policies, delete_tokens, put_policies, uuid
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.server.api.everything import ROUTE, fill, requests
+from tests.server.api.guarding import IN_TEAM, KINDS
+from tests.server.api.histories import CLOSE, OPEN, entries, set_node, write_down
+from tests.server.api.working import add_node, report, run_job, still_waits, submit
 
 MANAGER = KINDS["management"]
 

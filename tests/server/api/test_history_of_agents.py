@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, running_api
-from tests.api.guarding import KINDS, guard
-from tests.api.histories import entries
-from tests.api.working import register_services, run_job
 from tests.build import instance_body, node_body
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, running_api
+from tests.server.api.guarding import KINDS, guard
+from tests.server.api.histories import entries
+from tests.server.api.working import register_services, run_job
 
 AGENT = f"client:{NODE_ID}"
 OWN = {"SecretID": SECRET}

@@ -6,15 +6,15 @@ import pytest
 
 from nodestate.history import reading, recorder, restores
 from nodestate.model.text import format_rfc3339
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
-from tests.api.guarding import IN_TEAM, KINDS
-from tests.api.histories import CLOSE, OPEN, entries, set_node, write_down
-from tests.api.restoring import SNAPSHOT, restore, snapshot_of
-from tests.api.working import add_node, run_job
 from tests.build import job
 from tests.fsm.acls import uuid
 from tests.fsm.entries import Log
 from tests.fsm.work import register_job
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.server.api.guarding import IN_TEAM, KINDS
+from tests.server.api.histories import CLOSE, OPEN, entries, set_node, write_down
+from tests.server.api.restoring import SNAPSHOT, restore, snapshot_of
+from tests.server.api.working import add_node, run_job
 
 OF_NODE = f"{NODE_PATH}/history"
 

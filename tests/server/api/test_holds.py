@@ -2,10 +2,10 @@
 
 import pytest
 
-from nodestate.api.endpoints.holds import HOLD_META_BYTES_MAX
+from nodestate.server.api.endpoints.holds import HOLD_META_BYTES_MAX
 from nodestate.wire.nodes import REASON_CHARACTERS_MAX
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
-from tests.api.restoring import restore, snapshot_of
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.server.api.restoring import restore, snapshot_of
 
 HOLD = f"{NODE_PATH}/hold/oncall"
 UNTIL = "2100-01-01T00:00:00Z"

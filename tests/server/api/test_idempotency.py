@@ -8,17 +8,17 @@ import pytest
 from hypothesis import given, strategies as st
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from nodestate.api.request import INVALID_KEY, fingerprint, read_key
-from nodestate.api.route import WRITES
-from nodestate.api.routes import ROUTES
 from nodestate.errors import OutcomeUnknownError, RequestError
 from nodestate.fsm.state import EVALUATIONS
 from nodestate.model.outcome import KEY_REUSED
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.guarding import told
-from tests.api.working import add_node, schedule, submit
+from nodestate.server.api.request import INVALID_KEY, fingerprint, read_key
+from nodestate.server.api.route import WRITES
+from nodestate.server.api.routes import ROUTES
 from tests.build import job_body, node_body
 from tests.rows import assert_rows
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.server.api.guarding import told
+from tests.server.api.working import add_node, schedule, submit
 
 KEY = {"Idempotency-Key": "8e03978e-40d5-43dd-bc93-6894a57f9324"}
 REPLAYED = "idempotency-replayed"
@@ -212,9 +212,9 @@ def test_every_write_route_is_listed_in_the_idempotency_tests_or_as_exempt():
     names = {route.name for route in ROUTES if route.methods is WRITES}
 
     assert_rows(
-        "LOGGED (or OF_WORK, NOT_LOGGED, ELSEWHERE) in tests/api/test_idempotency.py",
+        "LOGGED (or OF_WORK, NOT_LOGGED, ELSEWHERE) in tests/server/api/test_idempotency.py",
         LOGGED.keys() | OF_WORK.keys() | NOT_LOGGED | ELSEWHERE,
-        "ROUTES in nodestate/api/endpoints/",
+        "ROUTES in nodestate/server/api/endpoints/",
         names,
     )
 

@@ -12,18 +12,18 @@ from pathlib import Path
 import psutil
 import pytest
 
-from nodestate.api.endpoints import job_files
-from nodestate.api.endpoints.job_files import PARSER
 from nodestate.client import Client
 from nodestate.errors import TooBusyError
+from nodestate.server.api.endpoints import job_files
+from nodestate.server.api.endpoints.job_files import PARSER
 from nodestate.wire.job_files import ParseSent
-from tests.api.aclworld import bootstrapped
-from tests.hcl.test_evaluator import TOO_MUCH
 from tests.jobspec.reading import case, task_of, task_with
+from tests.languages.hcl.test_evaluator import TOO_MUCH
+from tests.server.api.aclworld import bootstrapped
 
 PATH = "/v1/jobs/parse"
 LEAST = 'job "a" {}'
-RECORDING = Path(__file__).parents[1] / "compat/recordings/11-jobs-today.json"
+RECORDING = Path(__file__).parents[2] / "compat/recordings/11-jobs-today.json"
 OWN_WORDS = {
     174: 'input.hcl:1,1-13: Unset variable "n"',
     175: "input.hcl:1,5-6: Unclosed",
@@ -214,14 +214,14 @@ async def test_a_parse_worker_killed_by_its_deadline_is_replaced(api, stuck):
 
 @pytest.mark.slow
 def test_the_parse_worker_exits_when_its_input_ends():
-    worker = [sys.executable, "-m", "nodestate.api.parse_worker"]
+    worker = [sys.executable, "-m", "nodestate.server.api.parse_worker"]
 
     assert subprocess.run(worker, input=b"", check=False).returncode == 0
 
 
 @pytest.mark.slow
 def test_the_parse_worker_is_killed_when_a_file_exceeds_its_cpu_time():
-    program = "from nodestate.api import parse_worker as w; w.PROCESSOR_S_MAX = 0.01; w.main()"
+    program = "from nodestate.server.api import parse_worker as w; w.PROCESSOR_S_MAX = 0.01; w.main()"
     sent = json.dumps({"JobHCL": TOO_MUCH["dynamic in dynamic"]}).encode()
 
     ran = subprocess.run([sys.executable, "-c", program], input=sent, check=False)

@@ -9,15 +9,15 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.acl.permissions import MANAGEMENT, NOTHING
-from nodestate.api.endpoints.metrics import gauges
-from nodestate.api.endpoints.metrics.gauges import job_gauges
-from nodestate.api.shapes import encode
 from nodestate.fsm.state import State
 from nodestate.model.job import GroupSummary, Job, JobSummary
-from nodestate.planning.steps import STEP_RECORDS
-from tests.api.guarding import IN_TEAM, KINDS, guard
-from tests.api.working import DRIVERS, ROOM, add_node, report, schedule, submit
+from nodestate.model.steps import STEP_RECORDS
+from nodestate.server.api.endpoints.metrics import gauges
+from nodestate.server.api.endpoints.metrics.gauges import job_gauges
+from nodestate.server.api.shapes import encode
 from tests.build import group_body, new_state
+from tests.server.api.guarding import IN_TEAM, KINDS, guard
+from tests.server.api.working import DRIVERS, ROOM, add_node, report, schedule, submit
 from tests.steps import finish
 
 PATH = "/v1/metrics?format=prometheus"

@@ -4,16 +4,16 @@ import asyncio
 
 import pytest
 
-from nodestate.api.endpoints.jobs.writes import DRY_RUNS_MAX
 from nodestate.fsm.state import State
 from nodestate.model.command import UpdateNodeStatus
 from nodestate.model.node import NodeStatus
 from nodestate.model.node_id import node_key
 from nodestate.planning.forecast import dry_run
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
-from tests.api.leading import service
-from tests.api.working import add_node, schedule, submit
+from nodestate.server.api.endpoints.jobs.writes import DRY_RUNS_MAX
 from tests.build import group_body, job_body
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.server.api.leading import service
+from tests.server.api.working import add_node, schedule, submit
 
 NOTHING = {
     "Canary": 0,
@@ -115,7 +115,9 @@ async def test_a_plan_ignores_a_node_that_goes_down_while_it_is_computed(
         "seed": b"",
         "at_ns": api.clock.now_ns(),
     }
-    monkeypatch.setattr("nodestate.api.endpoints.jobs.writes.dry_run", interrupted)
+    monkeypatch.setattr(
+        "nodestate.server.api.endpoints.jobs.writes.dry_run", interrupted
+    )
 
     answer = await plan(api)
 
@@ -136,7 +138,9 @@ async def test_a_plan_counts_allocations_that_are_removed_while_it_is_computed(
     await add_node(api)
     await submit(api, TaskGroups=[group_body(Count=2)])
     schedule(api)
-    monkeypatch.setattr("nodestate.api.endpoints.jobs.writes.dry_run", interrupted)
+    monkeypatch.setattr(
+        "nodestate.server.api.endpoints.jobs.writes.dry_run", interrupted
+    )
 
     assert updates(await plan(api)) == {"Ignore": 2}
     assert not api.replica.state().allocations
@@ -180,7 +184,7 @@ async def test_slow_plans_do_not_block_reads_and_are_limited_in_number(
     async def give_way(*_):
         await asyncio.sleep(0)
 
-    monkeypatch.setattr("nodestate.api.endpoints.jobs.writes.dry_run", slow)
+    monkeypatch.setattr("nodestate.server.api.endpoints.jobs.writes.dry_run", slow)
     monkeypatch.setattr("nodestate.clock.Pace.pause_if_due", give_way)
     body = {"Job": job_body()}
     runs = [

@@ -2,14 +2,14 @@
 
 import pytest
 
-from nodestate.api import job_sources
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import JOB_VERSIONS_MAX
 from nodestate.model.secrets import without_secrets
-from tests.api.guarding import told
-from tests.api.leading import BROKEN, service
-from tests.api.working import run_job, submit
+from nodestate.server.api import job_sources
 from tests.build import job_body
+from tests.server.api.guarding import told
+from tests.server.api.leading import BROKEN, service
+from tests.server.api.working import run_job, submit
 
 SENT = {
     "Source": 'job "web" { ... }',

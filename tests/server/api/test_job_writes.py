@@ -4,9 +4,12 @@ import pytest
 
 from nodestate.jobspec.placement_rules import NO_CONSUL
 from nodestate.model.command import EvaluateJob, RegisterJob
-from tests.api.conftest import UNKNOWN_ID
-from tests.api.guarding import told
-from tests.api.working import (
+from tests.build import group_body, job_body, set_version
+from tests.fakes import as_old_release
+from tests.fsm.pooling import raise_version
+from tests.server.api.conftest import UNKNOWN_ID
+from tests.server.api.guarding import told
+from tests.server.api.working import (
     add_namespaces,
     add_node,
     evaluations,
@@ -14,9 +17,6 @@ from tests.api.working import (
     schedule,
     submit,
 )
-from tests.build import group_body, job_body, set_version
-from tests.fakes import as_old_release
-from tests.fsm.pooling import raise_version
 
 BAD_PRIORITY = "1 error occurred:\n\t* job priority must be between [1, 100]\n\n"
 MIGRATING = [group_body(Migrate={"MaxParallel": 1})]

@@ -4,15 +4,17 @@ from urllib.parse import quote
 
 import pytest
 
-from nodestate.api.call import next_page_line
-from nodestate.api.endpoints.jobs.reads import parse_token
-from nodestate.api.lists import Lists, Selection
-from nodestate.api.views import JOBS, JobRow
 from nodestate.fsm.state import State
 from nodestate.model.job import Job
-from tests.api.conftest import NODE_ID
-from tests.api.guarding import KINDS, told
-from tests.api.working import (
+from nodestate.server.api.call import next_page_line
+from nodestate.server.api.endpoints.jobs.reads import parse_token
+from nodestate.server.api.lists import Lists, Selection
+from nodestate.server.api.views import JOBS, JobRow
+from tests.build import group_body, job_body
+from tests.fakes import Uncopied
+from tests.server.api.conftest import NODE_ID
+from tests.server.api.guarding import KINDS, told
+from tests.server.api.working import (
     add_namespaces,
     evaluations,
     report,
@@ -20,8 +22,6 @@ from tests.api.working import (
     schedule,
     submit,
 )
-from tests.build import group_body, job_body
-from tests.fakes import Uncopied
 
 READS = ("", "/allocations", "/evaluations", "/summary", "/versions")
 
@@ -171,7 +171,7 @@ async def test_a_job_is_encoded_once_for_each_version(api, monkeypatch):
     await submit(api)
     first = await api.get("/v1/job/web")
     monkeypatch.setattr(
-        "nodestate.api.endpoints.jobs.reads.encode_job", lambda _: b"again"
+        "nodestate.server.api.endpoints.jobs.reads.encode_job", lambda _: b"again"
     )
 
     assert (await api.get("/v1/job/web")).body == first.body
@@ -573,7 +573,7 @@ async def test_a_stub_is_encoded_once_for_each_version(api, monkeypatch):
         encoded.append(job.id)
         return b'{"ID":"x"}'
 
-    monkeypatch.setattr("nodestate.api.views.encode_job_stub", encode)
+    monkeypatch.setattr("nodestate.server.api.views.encode_job_stub", encode)
     await api.get("/v1/jobs")
     assert encoded == []
     await submit(api, "b", Priority=60)

@@ -14,13 +14,20 @@ from nodestate.model.node_id import node_key
 from nodestate.model.secrets import redacted
 from nodestate.model.text import NANOSECONDS
 from nodestate.takeover.reading import read_snapshot
-from tests.api.conftest import NODE_ID, SECRET
-from tests.api.guarding import DENIED, KINDS, NEW_NODE, OTHER_SECRET, WRITER, told
-from tests.api.histories import entries
-from tests.api.restoring import SNAPSHOT, snapshot_of
 from tests.build import node_body
 from tests.fsm.acls import uuid
 from tests.fsm.saving import load, pieces_of
+from tests.server.api.conftest import NODE_ID, SECRET
+from tests.server.api.guarding import (
+    DENIED,
+    KINDS,
+    NEW_NODE,
+    OTHER_SECRET,
+    WRITER,
+    told,
+)
+from tests.server.api.histories import entries
+from tests.server.api.restoring import SNAPSHOT, snapshot_of
 
 PATH = "/v1/node/join-tokens"
 ADMIN = KINDS["management"]

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from nodestate.api.route import READS
 from nodestate.errors import NoLeaderError
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import (
@@ -17,10 +16,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import NodePool
 from nodestate.model.outcome import Accepted, HeartbeatAnswer
 from nodestate.model.settings import SchedulerSettings
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS
-from tests.api.everything import ROUTE, QuietAgents, fill, requests
-from tests.api.guarding import FREE_NUMBER, KEY, KINDS, WRITES_ALL, lagging
-from tests.api.working import submit
+from nodestate.server.api.route import READS
 from tests.build import job_body, key, node_body
 from tests.fsm.acls import (
     delete_tokens,
@@ -30,6 +26,10 @@ from tests.fsm.acls import (
     secret_of,
     uuid,
 )
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS
+from tests.server.api.everything import ROUTE, QuietAgents, fill, requests
+from tests.server.api.guarding import FREE_NUMBER, KEY, KINDS, WRITES_ALL, lagging
+from tests.server.api.working import submit
 
 LOCAL = {
     # These describe the asked server, and must work without a quorum.

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.api.everything import warnings_of
-from tests.api.working import submit
 from tests.build import group_body, job_body
+from tests.server.api.everything import warnings_of
+from tests.server.api.working import submit
 
 PRINT = {"Type": "batch", "ParameterizedJob": {}, "Priority": 60}
 VOLUME = {"Type": "host", "Source": "v"}

@@ -17,19 +17,19 @@ import aiohttp
 import pytest
 import uvloop
 
-from nodestate.api.connections import ConnectionServer
-from nodestate.api.overload.absence import Absence
-from nodestate.api.overload.arrivals import HELLOS_IN_ORDER_MAX
-from nodestate.api.replies import JSON_TYPE, Body, Reply, send
-from nodestate.api.server import HttpListener
-from nodestate.calls import sockets
-from nodestate.calls.handshakes import HANDSHAKES_PER_ITERATION_MAX
-from nodestate.calls.sockets import has_room_for_client, most_with_clients
 from nodestate.client_tls import client_context
 from nodestate.clock import SystemClock
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError
-from nodestate.portable import allow_open_files
+from nodestate.server.api.connections import ConnectionServer
+from nodestate.server.api.overload.absence import Absence
+from nodestate.server.api.overload.arrivals import HELLOS_IN_ORDER_MAX
+from nodestate.server.api.replies import JSON_TYPE, Body, Reply, send
+from nodestate.server.api.server import HttpListener
+from nodestate.server.calls import sockets
+from nodestate.server.calls.handshakes import HANDSHAKES_PER_ITERATION_MAX
+from nodestate.server.calls.sockets import has_room_for_client, most_with_clients
+from nodestate.system.portable import allow_open_files
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import settle
 from tests.handshakes import answers_per_iteration, client_hello
@@ -169,7 +169,7 @@ async def test_a_partial_request_sent_before_the_accept_times_out_with_408():
 
 @on_uvloop
 async def test_a_partial_tls_handshake_times_out(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 0.05)
+    monkeypatch.setattr("nodestate.server.api.server.TLS_HANDSHAKE_S_MAX", 0.05)
 
     async with listening(config(tmp_path, make_authority())) as (_, address):
         reader, writer = await asyncio.open_connection(*endpoint(address))
@@ -190,7 +190,7 @@ async def test_a_default_timeout_of_sockets_cannot_block_the_loop(
         timeouts.append(accepted.gettimeout())
         accepted.close()
 
-    monkeypatch.setattr("nodestate.api.overload.hellos.Hellos.wait_for", note)
+    monkeypatch.setattr("nodestate.server.api.overload.hellos.Hellos.wait_for", note)
 
     async with listening(config(tmp_path, make_authority())) as (_, address):
         reader, writer = await asyncio.open_connection(*endpoint(address))
@@ -240,7 +240,7 @@ async def test_a_thousand_clients_that_stall_keep_no_other_waiting(
 ):
     if allow_open_files() < 4096:
         pytest.skip("needs 4,096 open files")
-    monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 3600.0)
+    monkeypatch.setattr("nodestate.server.api.server.TLS_HANDSHAKE_S_MAX", 3600.0)
     ca = make_authority()
     server = make_server(connections_max=2000)
     async with listening(config(tmp_path, ca), server) as (_, address):
@@ -257,7 +257,7 @@ async def test_a_thousand_clients_that_stall_keep_no_other_waiting(
 async def test_clients_that_stall_give_way_when_descriptors_run_low(
     tmp_path, monkeypatch, sent_count
 ):
-    monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 3600.0)
+    monkeypatch.setattr("nodestate.server.api.server.TLS_HANDSHAKE_S_MAX", 3600.0)
     ca = make_authority()
     async with listening(config(tmp_path, ca)) as (_, address):
         with contextlib.ExitStack() as stack:
@@ -288,8 +288,10 @@ def has_ended(client):
 @pytest.mark.slow
 @on_uvloop
 async def test_a_new_client_overtakes_a_long_queue_of_tls_hellos(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodestate.api.overload.arrivals.HELLOS_IN_ORDER_MAX", 10)
-    monkeypatch.setattr("nodestate.api.overload.arrivals.SWEEPS_APART_S", 0.0)
+    monkeypatch.setattr(
+        "nodestate.server.api.overload.arrivals.HELLOS_IN_ORDER_MAX", 10
+    )
+    monkeypatch.setattr("nodestate.server.api.overload.arrivals.SWEEPS_APART_S", 0.0)
     ca = make_authority()
     server = make_server(connections_max=1000)
     async with listening(config(tmp_path, ca), server) as (_, address):
@@ -337,8 +339,8 @@ async def test_a_client_whose_hello_arrives_in_two_pieces_is_served(tmp_path):
 @pytest.mark.slow
 @on_uvloop
 async def test_a_short_queue_of_hellos_keeps_its_order(tmp_path, monkeypatch):
-    monkeypatch.setattr("nodestate.api.overload.arrivals.SWEEPS_APART_S", 0.0)
-    monkeypatch.setattr("nodestate.api.overload.arrivals.OVERDUE_S", 3600.0)
+    monkeypatch.setattr("nodestate.server.api.overload.arrivals.SWEEPS_APART_S", 0.0)
+    monkeypatch.setattr("nodestate.server.api.overload.arrivals.OVERDUE_S", 3600.0)
     ca = make_authority()
     server = make_server(connections_max=1000)
     async with listening(config(tmp_path, ca), server) as (_, address):
@@ -371,7 +373,7 @@ async def test_a_closing_listener_passes_a_client_without_a_tls_hello_on_to_the_
 async def test_a_client_that_leaves_before_its_whole_hello_is_let_go_at_once(
     tmp_path, monkeypatch, sent_count
 ):
-    monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 3600.0)
+    monkeypatch.setattr("nodestate.server.api.server.TLS_HANDSHAKE_S_MAX", 3600.0)
 
     async with listening(config(tmp_path, make_authority())) as (_, address):
         reader, writer = await asyncio.open_connection(*endpoint(address))
@@ -585,7 +587,7 @@ async def test_a_reload_without_a_descriptor_to_spare_changes_nothing(
         ended = listener.expires_at_s()
         config(tmp_path, new)
         with monkeypatch.context() as patched:
-            patched.setattr("nodestate.api.server.http_authority", fail)
+            patched.setattr("nodestate.server.api.server.http_authority", fail)
             with pytest.raises(ConfigError, match="Too many open files"):
                 await listener.reload()
         assert listener.expires_at_s() == ended

@@ -12,8 +12,13 @@ import pytest
 from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
-from nodestate.api import lists, lists as api_lists, views
-from nodestate.api.lists import (
+from nodestate.fsm.state import EVALUATIONS, State
+from nodestate.model.acl import MANAGEMENT, RoleLink
+from nodestate.model.allocation import RUNNING, Allocation
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import Job, JobSummary
+from nodestate.server.api import lists, lists as api_lists, views
+from nodestate.server.api.lists import (
     SLICE_NODES,
     AllocationCache,
     Lists,
@@ -23,18 +28,10 @@ from nodestate.api.lists import (
     encode_parts,
     slices,
 )
-from nodestate.api.replies import Body
-from nodestate.api.shapes import encode_job_of_allocation
-from nodestate.api.sharing import SharedLists
-from nodestate.calls.caller import Caller
-from nodestate.fsm.state import EVALUATIONS, State
-from nodestate.model.acl import MANAGEMENT, RoleLink
-from nodestate.model.allocation import RUNNING, Allocation
-from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobSummary
-from tests.api.conftest import READ_HEADERS, UNKNOWN_ID
-from tests.api.guarding import IN_TEAM, KINDS, READS_ALL, guard, told
-from tests.api.working import run_job, schedule, submit
+from nodestate.server.api.replies import Body
+from nodestate.server.api.shapes import encode_job_of_allocation
+from nodestate.server.api.sharing import SharedLists
+from nodestate.server.calls.caller import Caller
 from tests.build import new_state, node_body
 from tests.fakes import FakeClock, Uncopied
 from tests.fsm.acls import (
@@ -45,6 +42,9 @@ from tests.fsm.acls import (
     role,
     secret_of,
 )
+from tests.server.api.conftest import READ_HEADERS, UNKNOWN_ID
+from tests.server.api.guarding import IN_TEAM, KINDS, READS_ALL, guard, told
+from tests.server.api.working import run_job, schedule, submit
 
 # What lists of all kinds share.
 
@@ -135,7 +135,7 @@ async def test_only_a_costly_list_request_waits_for_a_turn_of_the_event_loop(
     async def take_turn(clock):
         turns.append(clock)
 
-    monkeypatch.setattr("nodestate.api.call.take_turn", take_turn)
+    monkeypatch.setattr("nodestate.server.api.call.take_turn", take_turn)
 
     assert (await api.get(f"/v1/nodes?{query}")).json == []
     assert turns == [api.clock] * turn_count
@@ -147,7 +147,7 @@ async def test_a_queued_list_uses_the_permissions_in_force_after_its_wait(
     async def take_turn(_):
         guarded.apply(put_policies(reading='node_pool "default" { policy = "read" }'))
 
-    monkeypatch.setattr("nodestate.api.call.take_turn", take_turn)
+    monkeypatch.setattr("nodestate.server.api.call.take_turn", take_turn)
 
     answer = await guarded.get("/v1/node/pools", KINDS["read"])
 

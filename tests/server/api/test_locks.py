@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.api.locks import new_id
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import ExpireLocks
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED, NOT_LOCKED, IdempotencyKey
-from tests.api.guarding import KINDS, guard, lagging
-from tests.api.streaming import streaming
+from nodestate.server.api.locks import new_id
+from tests.server.api.guarding import KINDS, guard, lagging
+from tests.server.api.streaming import streaming
 
 PATH = "/v1/var/leader"
 KEY = ("default", "leader")

@@ -3,7 +3,7 @@
 import pytest
 from aiohttp import http_parser, web_protocol
 
-from tests.api.conftest import read_answer
+from tests.server.api.conftest import read_answer
 
 GET = b"GET /v1/nodes HTTP/1.1\r\nHost: s3cr3t\r\n"
 PUT = b"PUT /v1/nodes HTTP/1.1\r\nHost: localhost\r\n"

@@ -8,18 +8,18 @@ from urllib.parse import urlencode
 
 import pytest
 
-from nodestate import watch
-from nodestate.api.call import HttpCall
-from nodestate.api.fields import NodeFields
-from nodestate.api.list_changes import ListChanges
-from nodestate.api.lists import SLICE_NODES
-from nodestate.api.replies import Reply
-from nodestate.calls.rule_filters import matching_keys
+from nodestate.changes import watch
+from nodestate.languages.query import expressions
+from nodestate.languages.query.filters import Filter
 from nodestate.model.node_rule import NodeRule
-from nodestate.query import expressions
-from nodestate.query.filters import Filter
-from tests.api.following import RACK_1, Cache, nodes_path, put_node, register
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.fields import NodeFields
+from nodestate.server.api.list_changes import ListChanges
+from nodestate.server.api.lists import SLICE_NODES
+from nodestate.server.api.replies import Reply
+from nodestate.server.calls.rule_filters import matching_keys
 from tests.fakes import settle
+from tests.server.api.following import RACK_1, Cache, nodes_path, put_node, register
 
 READERS = 6
 MANY = range(2, 2 + 3 * SLICE_NODES)

@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from tests.api.conftest import (
+from tests.build import node_body
+from tests.server.api.conftest import (
     NODE_ID,
     NODE_PATH,
     READ_HEADERS,
@@ -15,8 +16,7 @@ from tests.api.conftest import (
     read_answer,
     request_bytes,
 )
-from tests.api.guarding import told
-from tests.build import node_body
+from tests.server.api.guarding import told
 
 WRITES = ("evaluate", "drain", "purge", "eligibility", "heartbeat", "events")
 READS = ("/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations")

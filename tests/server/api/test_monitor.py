@@ -10,13 +10,17 @@ from contextlib import asynccontextmanager
 import pytest
 import structlog
 
-from nodestate.api.endpoints.status import FRAME_BYTES_MAX, NOT_PERMITTED, TOO_SLOW
 from nodestate.interfaces import ServerAddress
-from nodestate.logs import LISTENERS_MAX, WAITING_BYTES_MAX, configure_logging
-from tests.api.conftest import NODE_ID, UNKNOWN_ID
-from tests.api.guarding import FREE_NUMBER
-from tests.api.streaming import streaming
+from nodestate.server.api.endpoints.status import (
+    FRAME_BYTES_MAX,
+    NOT_PERMITTED,
+    TOO_SLOW,
+)
+from nodestate.system.logs import LISTENERS_MAX, WAITING_BYTES_MAX, configure_logging
 from tests.fsm.acls import delete_tokens, uuid
+from tests.server.api.conftest import NODE_ID, UNKNOWN_ID
+from tests.server.api.guarding import FREE_NUMBER
+from tests.server.api.streaming import streaming
 from tests.waiting import DEADLINE_S
 
 PATH = "/v1/agent/monitor"

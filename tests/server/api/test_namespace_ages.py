@@ -8,16 +8,16 @@ from nodestate.acl.namespace_ages import NamespaceAges
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.namespace import Namespace
-from tests.api.conftest import NODE_ID, OTHER_ID
-from tests.api.guarding import IN_TEAM, KINDS, NEW_NODE
-from tests.api.histories import write_down
-from tests.api.restoring import snapshot_of
-from tests.api.streaming import streaming
-from tests.api.working import add_namespaces, schedule
 from tests.build import job as built_job, job_body, new_state, node_body
 from tests.fsm.entries import Log
 from tests.fsm.pooling import raise_version
 from tests.fsm.work import register_job
+from tests.server.api.conftest import NODE_ID, OTHER_ID
+from tests.server.api.guarding import IN_TEAM, KINDS, NEW_NODE
+from tests.server.api.histories import write_down
+from tests.server.api.restoring import snapshot_of
+from tests.server.api.streaming import streaming
+from tests.server.api.working import add_namespaces, schedule
 
 MANAGER = KINDS["management"]
 OWNER = IN_TEAM + '\nnode { policy = "read" }'

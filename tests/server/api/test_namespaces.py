@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.model.settings import VERSION, StateVersion
-from tests.api.guarding import IN_TEAM, KINDS, guard
-from tests.api.working import schedule, submit
+from nodestate.wire.sizes import META_BYTES_MAX
 from tests.build import job_body
 from tests.fakes import as_old_release
 from tests.fsm.pooling import raise_version
+from tests.server.api.guarding import IN_TEAM, KINDS, guard
+from tests.server.api.working import schedule, submit
 
-RECORDING = Path(__file__).parents[1] / "compat/recordings/12-namespaces.json"
+RECORDING = Path(__file__).parents[2] / "compat/recordings/12-namespaces.json"
 JOBS_ARE_STOPPED = 39
 STATUS_FOR_500 = {38: 409}
 """Nomad answers 500 to what it refuses; here that is 400 unless the state forbids it."""

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from nodestate.calls.sizes import ENTRIES_MAX, TEXT_CHARACTERS_MAX
 from nodestate.client import Client, NodeChangedError
 from nodestate.errors import RequestError
 from nodestate.fsm.machine import apply as apply_entry
@@ -12,12 +11,13 @@ from nodestate.fsm.node_meta import KEPT_BY_AGENT
 from nodestate.model.command import ApplyNodeMeta
 from nodestate.model.node import ADOPTED, OWN_BUILD, REVISION
 from nodestate.model.node_meta import METADATA_KEYS_MAX
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
-from tests.api.guarding import KEY
-from tests.api.histories import entries
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import add_node, schedule, submit
+from nodestate.wire.sizes import ENTRIES_MAX, TEXT_CHARACTERS_MAX
 from tests.build import node_body
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.server.api.guarding import KEY
+from tests.server.api.histories import entries
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import add_node, schedule, submit
 
 PATH = f"/v1/client/metadata?node_id={NODE_ID}"
 REGISTERED = {"rack": "r1", "row": "1"}

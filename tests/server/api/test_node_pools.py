@@ -4,9 +4,9 @@ members are listed.
 
 import pytest
 
-from tests.api.conftest import NODE_ID, OTHER_ID
-from tests.api.guarding import told
-from tests.api.working import submit
+from tests.server.api.conftest import NODE_ID, OTHER_ID
+from tests.server.api.guarding import told
+from tests.server.api.working import submit
 
 LIST = "/v1/node/pools"
 ONE = "/v1/node/pool"

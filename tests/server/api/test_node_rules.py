@@ -6,13 +6,13 @@ from nodestate.model.command import SetRuleStanding
 from nodestate.model.holds import is_owner_name
 from nodestate.model.node_rule import Repair, Standing
 from nodestate.model.outcome import Accepted
-from tests.api.conftest import NODE_ID
-from tests.api.guarding import DENIED, KINDS, NODE_WRITER, told
-from tests.api.histories import entries
-from tests.api.ruling import act, add_nodes, put_rule, tell
 from tests.build import SECOND_NS, job_body
 from tests.fsm import ruling
 from tests.fsm.acls import uuid
+from tests.server.api.conftest import NODE_ID
+from tests.server.api.guarding import DENIED, KINDS, NODE_WRITER, told
+from tests.server.api.histories import entries
+from tests.server.api.ruling import act, add_nodes, put_rule, tell
 
 PATH = "/v1/node-rule/disk"
 ADMIN = KINDS["management"]

@@ -7,11 +7,11 @@ import pytest
 
 from nodestate.fsm.state import State
 from nodestate.model.node import Node, NodeKey
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.guarding import told
-from tests.api.working import run_job
 from tests.build import node_body
 from tests.fakes import Uncopied
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.server.api.guarding import told
+from tests.server.api.working import run_job
 
 ZEROS = {"EvalCreateIndex": 0, "EvalIDs": None, "Index": 0, "NodeModifyIndex": 0}
 LOOKUP = "node lookup failed: index error: "

@@ -7,16 +7,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.api import views
-from nodestate.api.call import HttpBackend
-from nodestate.api.lists import Selection
-from nodestate.calls.changes import ChangeLogs, Feeds, Interest, RecentChanges
-from nodestate.calls.forgotten import ForgottenNodes
+from nodestate.changes.watch import table_key
 from nodestate.fsm.state import NODES, VARIABLES
 from nodestate.fsm.tables import Change
 from nodestate.model.node import OWN_BUILD, Node
-from nodestate.watch import table_key
-from tests.api.following import (
+from nodestate.server.api import views
+from nodestate.server.api.call import HttpBackend
+from nodestate.server.api.lists import Selection
+from nodestate.server.calls.changes import ChangeLogs, Feeds, Interest, RecentChanges
+from nodestate.server.calls.forgotten import ForgottenNodes
+from tests.build import id_of, key
+from tests.fsm.states import full_state
+from tests.server.api.following import (
     RACK_1,
     Cache,
     install_snapshot,
@@ -24,9 +26,7 @@ from tests.api.following import (
     nodes_path,
     put_node,
 )
-from tests.api.restoring import restore, snapshot_of
-from tests.build import id_of, key
-from tests.fsm.states import full_state
+from tests.server.api.restoring import restore, snapshot_of
 from tests.waiting import DEADLINE_S
 
 ANY_VARIABLE = Interest(VARIABLES, table_key(VARIABLES))

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
-from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.fsm import settings
 from nodestate.model import versions
 from nodestate.model.command import DeleteTokens, UpsertNamespace
 from nodestate.model.versions import LATEST_VERSION, NOT_LIVE, OLDEST_LIVE_VERSION
-from tests.api.conftest import NODE_PATH, SECRET
-from tests.api.working import run_job
+from nodestate.server.calls.caller import VERSION_S_MAX
 from tests.build import job_body, node_body, set_version
+from tests.server.api.conftest import NODE_PATH, SECRET
+from tests.server.api.working import run_job
 
 LIMITED = {"Node": node_body(NodeMaxAllocs=7)}
 # Each request, by a text that its command has only if nothing was dropped.

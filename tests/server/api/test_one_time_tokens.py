@@ -10,10 +10,10 @@ from nodestate.model.command import ExpireTokens, UseOneTimeToken
 from nodestate.model.secrets import redacted
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.takeover.reading import read_snapshot
-from tests.api.guarding import DENIED, KINDS, READER, WRITER, put_while, told
-from tests.api.restoring import SNAPSHOT, snapshot_of
 from tests.fsm.acls import delete_tokens, new_token, put_tokens, secret_of, uuid
 from tests.fsm.saving import load, pieces_of
+from tests.server.api.guarding import DENIED, KINDS, READER, WRITER, put_while, told
+from tests.server.api.restoring import SNAPSHOT, snapshot_of
 
 PATH = "/v1/acl/token/onetime"
 ADMIN = KINDS["management"]

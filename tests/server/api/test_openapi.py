@@ -11,20 +11,21 @@ import pytest
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from nodestate.api import middleware, request
-from nodestate.api.call import HttpCall
-from nodestate.api.openapi import JsonSchemas, describe, nullable, path_template
-from nodestate.api.request import INVALID_KEY
-from nodestate.api.route import BLOCKING, ID, LONG_ID, NEVER, PRETTY, READS
-from nodestate.api.routes import ROUTES
-from nodestate.calls import waiting
+from nodestate.formats.secret import Secret
 from nodestate.model.job import JobType
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
-from nodestate.secret import Secret
-from tests.api.closed_document import closed_document
-from tests.api.conftest import NODE_ID, OTHER_ID, UNKNOWN_ID
-from tests.api.everything import (
+from nodestate.server.api import middleware, request
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.openapi import JsonSchemas, describe, nullable, path_template
+from nodestate.server.api.request import INVALID_KEY
+from nodestate.server.api.route import BLOCKING, ID, LONG_ID, NEVER, PRETTY, READS
+from nodestate.server.api.routes import ROUTES
+from nodestate.server.calls import waiting
+from tests.build import group_body
+from tests.server.api.closed_document import closed_document
+from tests.server.api.conftest import NODE_ID, OTHER_ID, UNKNOWN_ID
+from tests.server.api.everything import (
     ROUTE,
     Asked,
     Told,
@@ -34,8 +35,7 @@ from tests.api.everything import (
     fill,
     requests,
 )
-from tests.api.working import run_job
-from tests.build import group_body
+from tests.server.api.working import run_job
 
 DOCUMENT = describe(ROUTES)
 COMPONENTS = closed_document()["components"]

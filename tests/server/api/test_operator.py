@@ -6,10 +6,6 @@ import json
 
 import pytest
 
-from nodestate.api import replies
-from nodestate.api.endpoints import operator
-from nodestate.api.endpoints.jobs.writes import REGISTRATION_DISABLED
-from nodestate.api.endpoints.operator import read_cas
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
@@ -18,10 +14,14 @@ from nodestate.errors import (
 )
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import CollectNow, NotAnswered
-from tests.api.conftest import request_bytes
-from tests.api.guarding import told
-from tests.api.restoring import digest_of
-from tests.api.working import submit
+from nodestate.server.api import replies
+from nodestate.server.api.endpoints import operator
+from nodestate.server.api.endpoints.jobs.writes import REGISTRATION_DISABLED
+from nodestate.server.api.endpoints.operator import read_cas
+from tests.server.api.conftest import request_bytes
+from tests.server.api.guarding import told
+from tests.server.api.restoring import digest_of
+from tests.server.api.working import submit
 
 CONFIGURATION = "/v1/operator/raft/configuration"
 PEER = "/v1/operator/raft/peer"

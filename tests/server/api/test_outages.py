@@ -16,13 +16,13 @@ from nodestate.model.command import (
 )
 from nodestate.model.node_id import node_key
 from nodestate.model.text import NANOSECONDS, format_rfc3339
-from tests.api import working
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
-from tests.api.histories import CLOSE, OPEN, write_down
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import run_job
 from tests.build import external_body, id_of
 from tests.runner import sweeps
+from tests.server.api import working
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.server.api.histories import CLOSE, OPEN, write_down
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import run_job
 
 PATH = "/v1/nodes/outages"
 MINUTE = 60 * NANOSECONDS

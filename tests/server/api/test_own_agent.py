@@ -5,7 +5,6 @@ import asyncio
 import aiohttp
 import pytest
 
-from nodestate.calls.forgotten import returns_closed
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.nodes import JOINED_CLOSED
 from nodestate.interfaces import ServerAddress
@@ -16,12 +15,13 @@ from nodestate.model.versions import (
     LATEST_VERSION,
     LIVENESS_VERSION,
 )
+from nodestate.server.calls.forgotten import returns_closed
 from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
-from tests.api.conftest import NODE_PATH, QUESTION, SECRET, TTL_NS, UNKNOWN_ID
-from tests.api.guarding import KEY, OTHER_SECRET, READER, told
-from tests.api.working import placed
 from tests.build import set_version
 from tests.fakes import as_old_release
+from tests.server.api.conftest import NODE_PATH, QUESTION, SECRET, TTL_NS, UNKNOWN_ID
+from tests.server.api.guarding import KEY, OTHER_SECRET, READER, told
+from tests.server.api.working import placed
 from tests.waiting import DEADLINE_S
 
 OF_OURS = {"nomad.version": "1.6.3+nodestate"}
@@ -126,7 +126,7 @@ async def test_a_purged_node_rejoins_ineligible_if_it_was_or_asks_to_be(
 
 
 async def test_the_memory_of_purged_nodes_has_a_limit(api, monkeypatch):
-    monkeypatch.setattr("nodestate.calls.forgotten.FORGOTTEN_MAX", 0)
+    monkeypatch.setattr("nodestate.server.calls.forgotten.FORGOTTEN_MAX", 0)
     await api.register(Attributes=OF_OURS, SchedulingEligibility="ineligible")
     await api.put(f"{NODE_PATH}/purge")
 

@@ -3,14 +3,14 @@
 import jsonschema_rs
 import pytest
 
-from nodestate.api.cursors import PARTIAL
-from nodestate.api.fields import FIELDS
-from nodestate.api.openapi import path_template
-from nodestate.api.routes import ROUTES
 from nodestate.model.command import CollectGarbage
-from tests.api.closed_document import closed_document
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.working import placed, report, schedule
+from nodestate.server.api.cursors import PARTIAL
+from nodestate.server.api.fields import FIELDS
+from nodestate.server.api.openapi import path_template
+from nodestate.server.api.routes import ROUTES
+from tests.server.api.closed_document import closed_document
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.server.api.working import placed, report, schedule
 
 DOCUMENT = closed_document()
 WITH_FIELDS = [one for one in ROUTES if FIELDS in one.operation.parameters]
@@ -74,7 +74,7 @@ async def test_each_selectable_field_matches_the_openapi_document(varied, route)
 
         assert answer.status == 200, (
             f"?fields= fails for {await failing_fields(varied, route, whole)}. If a node's "
-            "field may be UNSET, add it to _NODE_GETTERS in nodestate/api/fields.py."
+            "field may be UNSET, add it to _NODE_GETTERS in nodestate/server/api/fields.py."
         )
         assert faults_of(route, answer) == []
 

@@ -2,21 +2,21 @@
 
 import pytest
 
-from nodestate.api import past
-from nodestate.api.route import BOOLEAN
-from nodestate.api.routes import ROUTES
 from nodestate.errors import HistoryError, TrimmedHistoryError
 from nodestate.history import reading, recorder
 from nodestate.history.chunks import Indexed
 from nodestate.model.command import CollectGarbage
 from nodestate.model.text import NANOSECONDS, format_rfc3339
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
-from tests.api.everything import ROUTE, fill, requests
-from tests.api.guarding import IN_TEAM, KINDS
-from tests.api.histories import CLOSE, OPEN, entries, set_node, write_down
-from tests.api.restoring import snapshot_of
-from tests.api.working import add_node, report, run_job, schedule, submit
+from nodestate.server.api import past
+from nodestate.server.api.route import BOOLEAN
+from nodestate.server.api.routes import ROUTES
 from tests.fsm.acls import change_token, put_policies
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.server.api.everything import ROUTE, fill, requests
+from tests.server.api.guarding import IN_TEAM, KINDS
+from tests.server.api.histories import CLOSE, OPEN, entries, set_node, write_down
+from tests.server.api.restoring import snapshot_of
+from tests.server.api.working import add_node, report, run_job, schedule, submit
 
 WITH_PAST = [one for one in ROUTES if past.AT in one.operation.parameters]
 

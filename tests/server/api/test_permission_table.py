@@ -6,12 +6,12 @@ are independent of the permissions that our table of routes declares.
 
 import pytest
 
-from nodestate.api.route import DELETES, PUTS, READS, WRITES
-from nodestate.api.routes import ROUTES
-from tests.api.conftest import NODE_ID, SECRET
-from tests.api.guarding import KINDS, guard
+from nodestate.server.api.route import DELETES, PUTS, READS, WRITES
+from nodestate.server.api.routes import ROUTES
 from tests.build import node_body
 from tests.fsm.acls import uuid
+from tests.server.api.conftest import NODE_ID, SECRET
+from tests.server.api.guarding import KINDS, guard
 
 READING = frozenset({"read", "write", "management"})
 WRITING = frozenset({"write", "management"})
@@ -270,7 +270,9 @@ _PROOF = {
 def what_it_takes(route):
     key = _SORT[route.methods], route.path
     if key not in EXPECTED:
-        pytest.fail(f"Add {key} to EXPECTED in tests/api/test_permission_table.py.")
+        pytest.fail(
+            f"Add {key} to EXPECTED in tests/server/api/test_permission_table.py."
+        )
     return EXPECTED[key]
 
 

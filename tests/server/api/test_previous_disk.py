@@ -3,9 +3,9 @@
 import pytest
 
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
-from tests.api.working import add_node, schedule, submit
 from tests.build import group_body
+from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET
+from tests.server.api.working import add_node, schedule, submit
 from tests.steps import finish
 
 THIRD_ID = "3" * 8 + NODE_ID[8:]

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from nodestate.api.overload.queues import NEWEST_FIRST_S, FairQueue
+from nodestate.server.api.overload.queues import NEWEST_FIRST_S, FairQueue
 
 TICK_S = 0.04
 PATIENCE_TICKS = 50

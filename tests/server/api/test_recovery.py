@@ -7,11 +7,11 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api.route import READS
-from nodestate.calls.problems import NOT_RECOVERED
 from nodestate.interfaces import Recovery
-from tests.api.conftest import OTHER_ID
-from tests.api.everything import (
+from nodestate.server.api.route import READS
+from nodestate.server.calls.problems import NOT_RECOVERED
+from tests.server.api.conftest import OTHER_ID
+from tests.server.api.everything import (
     MANAGER,
     ROUTE,
     QuietAgents,
@@ -19,7 +19,7 @@ from tests.api.everything import (
     fill,
     requests,
 )
-from tests.api.guarding import told
+from tests.server.api.guarding import told
 
 NOT_OF_THE_STATE = {
     "agent.health",

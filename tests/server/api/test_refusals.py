@@ -5,13 +5,18 @@ import asyncio
 import pytest
 
 from nodestate import errors
-from nodestate.calls.problems import INTERNAL, REFUSAL_STATUS, problem_of, refused
 from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.server.calls.problems import (
+    INTERNAL,
+    REFUSAL_STATUS,
+    problem_of,
+    refused,
+)
 from nodestate.wire.problems import Problem, ProblemError
 from tests import build
-from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, UNKNOWN_ID
-from tests.api.guarding import KINDS, told
-from tests.api.working import run_job
+from tests.server.api.conftest import NODE_ID, NODE_PATH, SECRET, UNKNOWN_ID
+from tests.server.api.guarding import KINDS, told
+from tests.server.api.working import run_job
 
 NO_UUID = "lookup failed: index error: UUID must be 36 characters"
 NO_PREFIX = "lookup failed: index error: Input (without hyphens) must be even length"

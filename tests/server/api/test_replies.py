@@ -6,12 +6,12 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from nodestate.api import connections, replies
-from nodestate.api.replies import Body, Unsent, accepts_gzip
 from nodestate.fsm.state import NODES, State
 from nodestate.model.node import HostVolume, Node, NodeKey
-from tests.api.conftest import NODE_ID, read_answer, request_bytes
+from nodestate.server.api import connections, replies
+from nodestate.server.api.replies import Body, Unsent, accepts_gzip
 from tests.build import node_body
+from tests.server.api.conftest import NODE_ID, read_answer, request_bytes
 
 
 @pytest.mark.parametrize(

@@ -9,15 +9,6 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate import wire
-from nodestate.api import request
-from nodestate.api.request import (
-    PARTS_MAX,
-    bare_read,
-    parse_body,
-    parse_query,
-    parse_read_options,
-    read_namespace,
-)
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import RequestError
 from nodestate.model.decoding import to_struct
@@ -35,6 +26,15 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.text import NO_TIME, Timestamp, parse_bool
+from nodestate.server.api import request
+from nodestate.server.api.request import (
+    PARTS_MAX,
+    bare_read,
+    parse_body,
+    parse_query,
+    parse_read_options,
+    read_namespace,
+)
 from nodestate.wire.nodes import DrainSent, EligibilitySent
 from nodestate.wire.problems import ProblemError
 

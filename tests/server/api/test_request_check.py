@@ -6,13 +6,15 @@ from typing import NamedTuple
 
 import pytest
 
-from nodestate.api import droppable
-from nodestate.api.route import BOOLEAN, FILE, NEVER, READS
-from nodestate.api.warnings import SCHEDULED_ROUTES, WARNINGS_MAX
 from nodestate.client import ONCE, Client
 from nodestate.model.decoding import UNKNOWN_KEYS_MAX
-from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, read_answer
-from tests.api.everything import (
+from nodestate.server.api import droppable
+from nodestate.server.api.route import BOOLEAN, FILE, NEVER, READS
+from nodestate.server.api.warnings import SCHEDULED_ROUTES, WARNINGS_MAX
+from tests.build import job_body, node_body
+from tests.fakes import settle
+from tests.server.api.conftest import NODE_ID, NODE_PATH, SECRET, read_answer
+from tests.server.api.everything import (
     BOOTSTRAP,
     MANAGER,
     POLICY,
@@ -26,10 +28,8 @@ from tests.api.everything import (
     requests,
     warnings_of,
 )
-from tests.api.restoring import snapshot_of
-from tests.api.working import add_node, submit
-from tests.build import job_body, node_body
-from tests.fakes import settle
+from tests.server.api.restoring import snapshot_of
+from tests.server.api.working import add_node, submit
 
 
 class Parts(NamedTuple):

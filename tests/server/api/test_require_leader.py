@@ -7,14 +7,14 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from nodestate.api.endpoints.events import CUT_OFF
 from nodestate.client import ONCE, Client, Query
 from nodestate.errors import ResponseError
-from nodestate.rpc.server import FRESHNESS_INTERVAL_S, RpcServer
+from nodestate.server.api.endpoints.events import CUT_OFF
+from nodestate.server.rpc.server import FRESHNESS_INTERVAL_S, RpcServer
 from nodestate.wire.nodes import REQUIRE_LEADER_HEADER
-from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
-from tests.api.guarding import told
-from tests.api.streaming import streaming
+from tests.server.api.conftest import NODE_ID, NODE_PATH, SECRET
+from tests.server.api.guarding import told
+from tests.server.api.streaming import streaming
 
 ASKING = {REQUIRE_LEADER_HEADER: "true"}
 

@@ -3,20 +3,20 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.fsm.state import State
 from nodestate.model.acl import ACLPolicy
 from nodestate.model.command import AddRestorePiece, FinishRestore
 from nodestate.model.holds import SHUTDOWN, with_holds
 from nodestate.model.node_rule import NodeRule
 from nodestate.model.versions import SAFE_RESTORES_VERSION
+from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.storage.snapshot_format import SnapshotMeta
-from tests.api.conftest import NODE_PATH, running_api
-from tests.api.restoring import file_of, restore, snapshot_of
-from tests.api.working import submit
 from tests.build import external_body, new_state, set_version
 from tests.fsm.saving import pieces_of
 from tests.fsm.work import job, register_job
+from tests.server.api.conftest import NODE_PATH, running_api
+from tests.server.api.restoring import file_of, restore, snapshot_of
+from tests.server.api.working import submit
 
 VARIABLE, BODY = "/v1/var/app/db", {"Items": {"password": "secret"}}
 THEIRS = SnapshotMeta(index=70, term=3, cluster_id="theirs")

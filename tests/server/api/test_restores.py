@@ -6,8 +6,6 @@ import errno
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api import request
-from nodestate.api.endpoints import snapshots
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import (
@@ -17,18 +15,26 @@ from nodestate.model.command import (
     FinishRestore,
     Restoring,
 )
-from tests.api.conftest import (
+from nodestate.server.api import request
+from nodestate.server.api.endpoints import snapshots
+from tests.fsm.entries import Log, register, registration
+from tests.fsm.pooling import dispatch
+from tests.fsm.test_children import PRINT, Family
+from tests.server.api.conftest import (
     NODE_PATH,
     OTHER_ID,
     read_answer,
     request_bytes,
     reset_at_close,
 )
-from tests.api.guarding import told
-from tests.api.restoring import SNAPSHOT, digest_of, file_of, restore, snapshot_of
-from tests.fsm.entries import Log, register, registration
-from tests.fsm.pooling import dispatch
-from tests.fsm.test_children import PRINT, Family
+from tests.server.api.guarding import told
+from tests.server.api.restoring import (
+    SNAPSHOT,
+    digest_of,
+    file_of,
+    restore,
+    snapshot_of,
+)
 from tests.waiting import soon
 
 

@@ -8,9 +8,7 @@ from contextlib import contextmanager
 import pytest
 from msgspec.structs import replace
 
-from nodestate.calls.keyring import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
-from nodestate.leader import rekeying
 from nodestate.model.command import (
     BeginRestore,
     DeleteVariable,
@@ -18,13 +16,15 @@ from nodestate.model.command import (
     RotateRootKey,
 )
 from nodestate.model.versions import SAFE_RESTORES_VERSION
-from tests.api.conftest import running_api
-from tests.api.leading import leading_api
-from tests.api.restoring import restore, snapshot_of
-from tests.api.streaming import streaming
+from nodestate.replication.keyring import KEYRING_FILE, Cipher, ciphers_in
+from nodestate.server.leader import rekeying
 from tests.build import set_version
 from tests.fakes import settle
 from tests.fsm.pooling import put_variable
+from tests.server.api.conftest import running_api
+from tests.server.api.leading import leading_api
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.streaming import streaming
 
 ROTATE = "/v1/operator/keyring/rotate"
 BODY = {"Items": {"password": "correct-horse"}}

@@ -2,9 +2,9 @@
 
 import pytest
 
-from nodestate.api.route import NOTHING, READS, WRITES, Operation, Route
-from nodestate.api.routes import ROUTES, RouteTable
-from nodestate.calls.permissions import (
+from nodestate.server.api.route import NOTHING, READS, WRITES, Operation, Route
+from nodestate.server.api.routes import ROUTES, RouteTable
+from nodestate.server.calls.permissions import (
     MANAGEMENT,
     OPEN,
     OPERATOR_READ,

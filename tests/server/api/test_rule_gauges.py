@@ -5,10 +5,10 @@ from msgspec.structs import replace
 from nodestate.model.command import MissHeartbeats
 from nodestate.model.node_rule import Step
 from nodestate.planning.node_rules import step_command
-from tests.api.guarding import guard
-from tests.api.ruling import act, add_nodes, put_rule, tell
-from tests.api.test_node_rules import ADMIN, NODE_READER
 from tests.fsm.ruling import plan_rule
+from tests.server.api.guarding import guard
+from tests.server.api.ruling import act, add_nodes, put_rule, tell
+from tests.server.api.test_node_rules import ADMIN, NODE_READER
 
 PATH = "/v1/metrics?format=prometheus"
 

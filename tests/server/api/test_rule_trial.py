@@ -8,18 +8,18 @@ from random import Random
 
 import pytest
 
-from nodestate.api.endpoints.node_rules import trial as rule_trial
 from nodestate.history import recorder
 from nodestate.model.command import MissHeartbeats
 from nodestate.model.node_id import node_key
 from nodestate.model.text import format_rfc3339, parse_rfc3339
-from tests.api.histories import write_down
-from tests.api.leading import leading_api
-from tests.api.ruling import add_nodes, put_rule, tell
-from tests.api.test_node_rules import PATH
+from nodestate.server.api.endpoints.node_rules import trial as rule_trial
 from tests.build import SECOND_NS, node_body
 from tests.fsm.acls import uuid
 from tests.fsm.entries import SEED
+from tests.server.api.histories import write_down
+from tests.server.api.leading import leading_api
+from tests.server.api.ruling import add_nodes, put_rule, tell
+from tests.server.api.test_node_rules import PATH
 
 MINUTE_NS = 60 * SECOND_NS
 

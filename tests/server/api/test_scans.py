@@ -5,9 +5,9 @@ from urllib.parse import quote
 
 import pytest
 
-from nodestate.api.kept_filters import KeptFilters
-from nodestate.api.overload import request_kinds
-from nodestate.query import filters
+from nodestate.languages.query import filters
+from nodestate.server.api.kept_filters import KeptFilters
+from nodestate.server.api.overload import request_kinds
 
 QUEUED = "nodestate_api_queued_requests"
 STEP_ROWS = 2

@@ -3,11 +3,11 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from nodestate.api.endpoints.search import FUZZY_MATCHES_MAX, MATCHES_MAX, Best
-from tests.api.conftest import NODE_ID, OTHER_ID, READ_HEADERS
-from tests.api.guarding import KINDS, told
-from tests.api.working import evaluations, run_job, submit
+from nodestate.server.api.endpoints.search import FUZZY_MATCHES_MAX, MATCHES_MAX, Best
 from tests.build import group_body
+from tests.server.api.conftest import NODE_ID, OTHER_ID, READ_HEADERS
+from tests.server.api.guarding import KINDS, told
+from tests.server.api.working import evaluations, run_job, submit
 
 PATH = "/v1/search"
 OF_ANY_TOKEN = {"namespaces", "node_pools", "plugins", "scaling_policy", "vars"}

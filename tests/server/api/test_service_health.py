@@ -10,12 +10,12 @@ from nodestate.acl.tasks import Claims
 from nodestate.client import Client
 from nodestate.fsm.state import State
 from nodestate.wire.services import NAMES_MAX
-from tests.api.conftest import NODE_ID, SECRET
-from tests.api.guarding import NEW_NODE, OTHER_SECRET, registration
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import register_services, run_job, still_waits
 from tests.build import instance_body
 from tests.fsm.work import instance
+from tests.server.api.conftest import NODE_ID, SECRET
+from tests.server.api.guarding import NEW_NODE, OTHER_SECRET, registration
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import register_services, run_job, still_waits
 from tests.waiting import DEADLINE_S
 
 STATUSES = ("critical", "passing", "pending", "", "warning", "passing")
@@ -86,7 +86,9 @@ async def test_a_withheld_instance_is_listed_only_for_its_own_allocation_or_with
     id_ = copy.alloc_id if reader == "own" else reader
     claims = reader and Claims("default", "job", "g", "t", id_, frozenset())
 
-    with patch("nodestate.api.endpoints.services.claims_of", return_value=claims):
+    with patch(
+        "nodestate.server.api.endpoints.services.claims_of", return_value=claims
+    ):
         found = await api.get(f"/v1/service/http?{query}")
 
     assert sorted(found.each("Port")) == ports

@@ -5,15 +5,15 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from nodestate.calls.sizes import NAME_CHARACTERS_MAX
 from nodestate.fsm.state import State
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
-from tests.api.guarding import IN_TEAM, OTHER_SECRET
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import register_services, run_job
+from nodestate.wire.sizes import NAME_CHARACTERS_MAX
 from tests.build import group_body, instance_body
 from tests.fakes import settle
 from tests.fsm.work import instance
+from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET
+from tests.server.api.guarding import IN_TEAM, OTHER_SECRET
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import register_services, run_job
 
 MANY = 10_000
 
@@ -53,7 +53,7 @@ async def test_one_invalid_service_instance_fails_the_whole_registration(
 async def test_the_number_of_instances_in_one_call_has_a_limit(
     api, placed, monkeypatch
 ):
-    monkeypatch.setattr("nodestate.calls.services.INSTANCES_PER_CALL_MAX", 2)
+    monkeypatch.setattr("nodestate.server.calls.services.INSTANCES_PER_CALL_MAX", 2)
     two = [instance_body(placed, name) for name in "ab"]
 
     assert (await register_services(api, *two)).status == 200

@@ -7,23 +7,6 @@ import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
-from nodestate.api.shapes import (
-    display_message,
-    encode,
-    encode_allocation,
-    encode_allocation_stub,
-    encode_evaluation,
-    encode_job,
-    encode_job_of_allocation,
-    encode_job_stub,
-    encode_node,
-    encode_stub,
-    join_list,
-    join_pretty_list,
-    prettify,
-    prettify_part,
-    with_messages,
-)
 from nodestate.errors import RequestError
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.submission import read_submission
@@ -53,6 +36,23 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.text import NANOSECONDS, Timestamp
+from nodestate.server.api.shapes import (
+    display_message,
+    encode,
+    encode_allocation,
+    encode_allocation_stub,
+    encode_evaluation,
+    encode_job,
+    encode_job_of_allocation,
+    encode_job_stub,
+    encode_node,
+    encode_stub,
+    join_list,
+    join_pretty_list,
+    prettify,
+    prettify_part,
+    with_messages,
+)
 from nodestate.wire.work import TaskStateShown
 
 

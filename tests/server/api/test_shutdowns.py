@@ -5,9 +5,9 @@ releases after the boot.
 import pytest
 
 from nodestate.planning.drains import drain_commands, plan_drains
-from tests.api.conftest import NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.working import add_node, schedule, submit
 from tests.build import SECOND_NS, group_body
+from tests.server.api.conftest import NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.server.api.working import add_node, schedule, submit
 from tests.steps import finish
 
 CLOSINGS = {

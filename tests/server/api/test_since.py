@@ -4,12 +4,14 @@ import asyncio
 
 import pytest
 
-from nodestate.api.lists import SLICE_NODES
-from nodestate.calls import changes
 from nodestate.errors import NoLeaderError
 from nodestate.model.text import format_rfc3339
-from tests.api.conftest import NODE_ID, NODE_PATH
-from tests.api.following import (
+from nodestate.server.api.lists import SLICE_NODES
+from nodestate.server.calls import changes
+from tests.build import id_of
+from tests.fsm.acls import put_policies
+from tests.server.api.conftest import NODE_ID, NODE_PATH
+from tests.server.api.following import (
     RACK_1,
     Cache,
     install_snapshot,
@@ -19,11 +21,9 @@ from tests.api.following import (
     put_node,
     set_closed,
 )
-from tests.api.guarding import DENIED, KINDS, READER, told
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import add_node, report, run_job, still_waits, submit
-from tests.build import id_of
-from tests.fsm.acls import put_policies
+from tests.server.api.guarding import DENIED, KINDS, READER, told
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import add_node, report, run_job, still_waits, submit
 
 
 def removal(number):

@@ -3,10 +3,10 @@
 import pytest
 
 from nodestate.model.start_first import META_KEY
-from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
-from tests.api.ruling import act, put_rule, tell
-from tests.api.working import add_node, schedule, submit
 from tests.build import job_body
+from tests.server.api.conftest import NODE_ID, NODE_PATH, SECRET
+from tests.server.api.ruling import act, put_rule, tell
+from tests.server.api.working import add_node, schedule, submit
 
 DRAIN = f"{NODE_PATH}/drain"
 FIRST = {"StartFirst": True}

@@ -8,8 +8,8 @@ from nodestate import __version__
 from nodestate.interfaces import ServerAddress
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
-from tests.api.conftest import THREE
-from tests.api.guarding import told
+from tests.server.api.conftest import THREE
+from tests.server.api.guarding import told
 
 OK = {"server": {"ok": True, "message": "ok"}}
 NO_LEADER = {"server": {"ok": False, "message": "no leader"}}

@@ -6,9 +6,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from nodestate.api.overload import strangers
 from nodestate.model.acl import secret_digest
-from tests.api.conftest import (
+from nodestate.server.api.overload import strangers
+from tests.build import node_body
+from tests.fakes import settle
+from tests.server.api.conftest import (
     NODE_ID,
     NODE_PATH,
     SECRET,
@@ -17,9 +19,7 @@ from tests.api.conftest import (
     request_bytes,
     reset_at_close,
 )
-from tests.api.guarding import KINDS, NEW_NODE, WRITER
-from tests.build import node_body
-from tests.fakes import settle
+from tests.server.api.guarding import KINDS, NEW_NODE, WRITER
 
 NODES = "/v1/nodes"
 WRONG = KINDS["unknown"]

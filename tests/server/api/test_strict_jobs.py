@@ -8,8 +8,8 @@ from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import RegisterJob
 from nodestate.model.job import Disconnect
 from nodestate.model.versions import STRICT_JOBS_VERSION, without_newer_fields
-from tests.api.working import add_namespaces, add_node, placed, schedule, submit
 from tests.build import group_body, job_body, set_version
+from tests.server.api.working import add_namespaces, add_node, placed, schedule, submit
 
 OWN = {
     "nomad.version": "1.6.3+nodestate",

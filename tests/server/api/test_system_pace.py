@@ -10,9 +10,9 @@ from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import RaiseVersion, RegisterJob
 from nodestate.model.deployment import update_of
 from nodestate.model.versions import LATEST_VERSION, without_newer_fields
-from tests.api.conftest import NODE_ID
-from tests.api.working import add_node, schedule, submit
 from tests.build import SECOND_NS, group_body, job_body, set_version
+from tests.server.api.conftest import NODE_ID
+from tests.server.api.working import add_node, schedule, submit
 
 SLOW = {"MaxParallel": 1, "Stagger": 30 * SECOND_NS}
 PLAIN = {"MaxParallel": 1}

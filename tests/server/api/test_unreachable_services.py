@@ -10,13 +10,13 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.acl.tasks import Claims
-from nodestate.calls import services as registry
 from nodestate.fsm.state import State
 from nodestate.model.command import MissHeartbeats, SuspectNodes
-from tests.api.test_service_health import look_up, offer, watch
-from tests.api.working import run_job
+from nodestate.server.calls import services as registry
 from tests.build import group_body, new_state
 from tests.fsm.work import instance
+from tests.server.api.test_service_health import look_up, offer, watch
+from tests.server.api.working import run_job
 from tests.waiting import DEADLINE_S
 
 
@@ -194,7 +194,9 @@ async def test_an_older_agent_gets_suspected_instances_if_its_task_would_restart
     api = await make_api(services_healthy_only=True)
     claims = await with_suspected_primary(api, template, **task)
 
-    with patch("nodestate.api.endpoints.services.claims_of", return_value=claims):
+    with patch(
+        "nodestate.server.api.endpoints.services.claims_of", return_value=claims
+    ):
         found = await api.get(f"/v1/service/http?{query}")
 
     assert found.each("Port") == ports
@@ -217,7 +219,9 @@ async def test_a_template_learns_at_once_that_a_suspected_node_is_disconnected(
     claims = await with_suspected_primary(api, READER)
     path = f"/v1/service/http?{query}"
 
-    with patch("nodestate.api.endpoints.services.claims_of", return_value=claims):
+    with patch(
+        "nodestate.server.api.endpoints.services.claims_of", return_value=claims
+    ):
         first = await api.get(path)
         async with asyncio.timeout(DEADLINE_S):
             second = await api.read_during(

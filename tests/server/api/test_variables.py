@@ -9,14 +9,14 @@ from hashlib import sha256
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api import views
-from nodestate.api.request import fingerprint
-from nodestate.calls.keyring import KEYRING_FILE
-from nodestate.watch import Waiter
+from nodestate.changes.watch import Waiter
+from nodestate.replication.keyring import KEYRING_FILE
+from nodestate.server.api import views
+from nodestate.server.api.request import fingerprint
 from nodestate.wire.variables import UNDECRYPTABLE, WITHOUT_KEY
-from tests.api.guarding import KINDS, guard
-from tests.api.streaming import streaming
 from tests.fsm.pooling import put_variable
+from tests.server.api.guarding import KINDS, guard
+from tests.server.api.streaming import streaming
 
 MANAGER = KINDS["management"]
 VALUE = "correct-horse-battery"

@@ -5,11 +5,11 @@ import pytest
 from nodestate.acl.namespace_ages import ages_for
 from nodestate.acl.permissions import NOTHING
 from nodestate.model import versions
-from tests.api.conftest import NODE_ID, SECRET
-from tests.api.working import run_job, submit
 from tests.build import new_state, set_version
 from tests.fakes import as_old_release
 from tests.fsm.versions import around
+from tests.server.api.conftest import NODE_ID, SECRET
+from tests.server.api.working import run_job, submit
 
 NODE_PATH = f"/v1/node/{NODE_ID}"
 

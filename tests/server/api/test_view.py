@@ -10,11 +10,6 @@ from typing import Annotated, ClassVar
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api import middleware, routes, views
-from nodestate.api.call import list_by_name
-from nodestate.api.route import READS, Route, list_of
-from nodestate.api.view import Search, Topic, View
-from nodestate.calls.permissions import ANY_TOKEN
 from nodestate.fsm import digests, machine, registry, restores, snapshot
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
@@ -24,10 +19,15 @@ from nodestate.model.command import _Command
 from nodestate.model.event import _Event
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION, Since, without_newer_fields
+from nodestate.server.api import middleware, routes, views
+from nodestate.server.api.call import list_by_name
+from nodestate.server.api.route import READS, Route, list_of
+from nodestate.server.api.view import Search, Topic, View
+from nodestate.server.calls.permissions import ANY_TOKEN
 from tests import build
-from tests.api.streaming import streaming
 from tests.fsm.images import table_digests
 from tests.fsm.saving import load, pieces_of, restoring
+from tests.server.api.streaming import streaming
 
 NEXT = LATEST_VERSION + 1
 

@@ -14,7 +14,6 @@ from types import SimpleNamespace
 import pytest
 from multidict import CIMultiDict
 
-from nodestate.api.call import HttpCall
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.jobspec.submission import read_submission
 from nodestate.model.acl import MANAGEMENT, RoleLink
@@ -37,12 +36,13 @@ from nodestate.model.command import (
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodePool, NodeStatus
 from nodestate.model.settings import SchedulerSettings
-from tests.api.leading import service
-from tests.api.working import schedule
+from nodestate.server.api.call import HttpCall
 from tests.build import id_of
 from tests.fakes import settle
 from tests.fsm import acls, entries, work
 from tests.fsm.entries import N1, N2, START_NS
+from tests.server.api.leading import service
+from tests.server.api.working import schedule
 
 MANAGER, READER = acls.secret_of(1), acls.secret_of(2)
 JOBS = JobKey(("default", "web")), JobKey(("team", "web"))

@@ -8,10 +8,10 @@ from posixpath import dirname, join, normpath
 
 import pytest
 
-from nodestate.api.web import DIRECTORY, EXAMPLES
 from nodestate.interfaces import ServerAddress
 from nodestate.jobspec.drivers import TRAITS
-from tests.api.conftest import NODE_PATH
+from nodestate.server.api.web import DIRECTORY, EXAMPLES
+from tests.server.api.conftest import NODE_PATH
 
 OTHER = "http://127.0.0.1:5646"
 BELOW_UI = {"Origin": "http://localhost", "Referer": "http://localhost/ui/jobs"}

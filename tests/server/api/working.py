@@ -15,9 +15,9 @@ from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.namespace import Namespace
 from nodestate.model.outcome import Accepted
 from nodestate.planning.scheduling import Scheduling
-from tests.api.conftest import NODE_ID, SECRET
 from tests.build import job_body
 from tests.fakes import settle
+from tests.server.api.conftest import NODE_ID, SECRET
 from tests.steps import finish
 
 ROOM = {

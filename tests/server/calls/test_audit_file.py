@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.calls.audit import AuditFile
+from nodestate.server.calls.audit import AuditFile
 
 LINES = [b"line %03d\n" % number for number in range(100)]  # 9 bytes each
 
@@ -144,7 +144,7 @@ def test_a_rotation_that_is_tried_again_loses_no_older_file(
         raise OSError(errno.ENOSPC, "full")
 
     with monkeypatch.context() as patch:
-        patch.setattr("nodestate.calls.audit._open", fail)
+        patch.setattr("nodestate.server.calls.audit._open", fail)
         for _ in range(4):
             with pytest.raises(OSError, match="full"):
                 file.append(LINES[4:5])

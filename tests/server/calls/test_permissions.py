@@ -4,8 +4,8 @@ import pytest
 
 from nodestate.acl.permissions import MANAGEMENT as ALL, NOTHING, Permissions
 from nodestate.acl.policies import READ_JOB, SUBMIT_JOB, parse_policy
-from nodestate.calls import permissions
-from nodestate.calls.permissions import Agents, Need
+from nodestate.server.calls import permissions
+from nodestate.server.calls.permissions import Agents, Need
 
 NEEDS = [value for value in vars(permissions).values() if isinstance(value, Need)]
 LOOKING = [need for need in NEEDS if need.is_met is not None]

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.calls.rule_filters import RuleFilter
 from nodestate.fsm.rule_cases import reading_of
 from nodestate.model.node_rule import Step
+from nodestate.server.calls.rule_filters import RuleFilter
 from tests.build import key
 from tests.fsm.ruling import Ruled, put_rule
 

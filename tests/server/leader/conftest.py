@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.leader.offices import Office
-from tests.leader.worlds import World, started
+from tests.server.leader.offices import Office
+from tests.server.leader.worlds import World, started
 
 
 @pytest.fixture

@@ -12,10 +12,10 @@ from nodestate.planning import (
     plan,
 )
 from tests.fakes import settle
-from tests.leader.worlds import Clients, ask, heartbeat_of
 from tests.planning.clusters import roomy
 from tests.planning.rolling import service
 from tests.planning.works import SECOND_NS, group, job
+from tests.server.leader.worlds import Clients, ask, heartbeat_of
 
 NAMES = ("a", "bad", "c")
 QUICK = ServerConfig(

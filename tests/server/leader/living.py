@@ -8,13 +8,20 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
-from nodestate.leader.timers import TICK_S
 from nodestate.model.command import RegisterNodes, Registration, SetEligibility
 from nodestate.model.node import INELIGIBLE, Node, NodeStatus
 from nodestate.model.outcome import SignsOfLife
+from nodestate.server.leader.timers import TICK_S
 from tests.build import key
 from tests.fakes import settle
-from tests.leader.worlds import SECRET, World, ask, heartbeat_of, start_timers, started
+from tests.server.leader.worlds import (
+    SECRET,
+    World,
+    ask,
+    heartbeat_of,
+    start_timers,
+    started,
+)
 
 OWN = {"nomad.version": "1.6.3+nodestate", "nodestate.version": "0.5.0"}
 KINDS = {

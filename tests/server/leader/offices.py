@@ -3,12 +3,12 @@
 import asyncio
 
 from nodestate.fsm.state import State
-from nodestate.leader.broker import rank_of
-from nodestate.leader.scheduler import Scheduler, SchedulerMetrics
 from nodestate.model.evaluation import Evaluation
+from nodestate.server.leader.broker import rank_of
+from nodestate.server.leader.scheduler import Scheduler, SchedulerMetrics
 from tests.build import new_state
 from tests.fakes import FakeMetrics, settle
-from tests.leader.worlds import Clients
+from tests.server.leader.worlds import Clients
 
 ROUNDS = 20
 _NEVER_RESTORED = new_state()

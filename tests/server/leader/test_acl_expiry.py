@@ -17,7 +17,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.text import NANOSECONDS, Timestamp
 from tests.fsm.acls import new_token, put_tokens, uuid
-from tests.leader.worlds import World
+from tests.server.leader.worlds import World
 
 EXPIRED = "nodestate_leader_tokens_expired_total"
 PASSES_S = 10.0

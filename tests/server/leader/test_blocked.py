@@ -5,11 +5,11 @@ Each evaluation counts as escaped, so no test tells node classes apart.
 
 import pytest
 
-from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobType
 from nodestate.planning.vacancies import Vacancies
-from tests.leader.offices import rank
+from nodestate.server.leader.blocked import BlockedEvaluations
+from tests.server.leader.offices import rank
 
 
 def evaluation(id_="e", **fields):

@@ -3,7 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.leader.broker import (
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import JobKey, JobType
+from nodestate.model.text import Timestamp
+from nodestate.server.leader.broker import (
     DELIVERIES_MAX,
     FAILED_QUEUE,
     FIRST_DELAY_S,
@@ -12,11 +15,8 @@ from nodestate.leader.broker import (
     DeliveryError,
     EvaluationBroker,
 )
-from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import JobKey, JobType
-from nodestate.model.text import Timestamp
 from tests.fakes import FakeClock, SequentialIds
-from tests.leader.offices import rank
+from tests.server.leader.offices import rank
 
 SECOND_NS = 1_000_000_000
 

@@ -5,16 +5,16 @@ is otherwise idle.
 import pytest
 
 from nodestate.errors import OutcomeUnknownError
-from nodestate.leader.conditions import NODES_PER_COMMAND_MAX, REST_S
-from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.command import (
     ConditionReport,
     ExpireConditions,
     PurgeNodes,
     SetConditions,
 )
+from nodestate.server.leader.conditions import NODES_PER_COMMAND_MAX, REST_S
+from nodestate.server.leader.term import IDLE_S_MAX
 from tests.build import SECOND_NS
-from tests.leader.worlds import Clients, key_of
+from tests.server.leader.worlds import Clients, key_of
 
 
 def report(world, ttl_s, number=1, name="disk"):

@@ -3,15 +3,15 @@
 import pytest
 
 from nodestate.config.settings import ServerConfig
-from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.command import EvaluateNode, RegisterJob
 from nodestate.model.deployment import FAILED_DEADLINE
+from nodestate.server.leader.term import IDLE_S_MAX
 from tests.fakes import settle
-from tests.leader.worlds import Clients, World
 from tests.planning.clusters import roomy
 from tests.planning.rolling import home, service
 from tests.planning.test_rollouts import system
 from tests.planning.works import SECOND_NS
+from tests.server.leader.worlds import Clients, World
 
 pytestmark = pytest.mark.usefixtures("services")
 

@@ -10,16 +10,16 @@ from msgspec.structs import replace
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm import registry
 from nodestate.fsm.state import State
-from nodestate.leader.doubts import SETTLE_S
 from nodestate.model.command import EndDoubt, MissHeartbeats, RaiseVersion
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import Hold, NodeStatus
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.server.leader.doubts import SETTLE_S
 from tests.build import allocation, key
 from tests.fakes import FakeReplica
 from tests.fsm.saving import restoring
-from tests.leader.living import Living, living
-from tests.leader.worlds import World, started
+from tests.server.leader.living import Living, living
+from tests.server.leader.worlds import World, started
 
 DOWN_S = 25.0
 

@@ -10,8 +10,6 @@ from msgspec.structs import replace
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm import registry
 from nodestate.fsm.state import State
-from nodestate.leader.drainer import REST_S_MIN, Drainer, DrainMetrics
-from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.allocation import Allocation, DeploymentStatus
 from nodestate.model.command import (
     BeginRestore,
@@ -23,8 +21,10 @@ from nodestate.model.job import Job, MigrateStrategy, TaskGroup
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.planning.drains import plan_drains
+from nodestate.server.leader.drainer import REST_S_MIN, Drainer, DrainMetrics
+from nodestate.server.leader.term import IDLE_S_MAX
 from tests.fakes import FakeMetrics, settle
-from tests.leader.worlds import Clients, key_of
+from tests.server.leader.worlds import Clients, key_of
 
 HOUR_NS = 3_600_000_000_000
 COMPLETED = "nodestate_leader_drains_completed_total"
@@ -110,7 +110,7 @@ async def test_the_drainers_rest_after_a_slow_pass_is_at_most_half_a_second(
         world.clock.pause(1)
         return plan_drains(*arguments)
 
-    monkeypatch.setattr("nodestate.leader.drainer.plan_drains", slow)
+    monkeypatch.setattr("nodestate.server.leader.drainer.plan_drains", slow)
     world.register(1, 2)
     drain(world, 1)
     task = asyncio.create_task(drainer_of(world).run())

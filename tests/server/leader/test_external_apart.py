@@ -7,8 +7,8 @@ from nodestate.model.command import CollectGarbage, SeenNode, SuspectNodes
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import CollectNow
 from tests.build import job, key, node
-from tests.leader.worlds import Clients, ask, started
 from tests.planning.clusters import roomy
+from tests.server.leader.worlds import Clients, ask, started
 
 
 class NeverScanned(dict):

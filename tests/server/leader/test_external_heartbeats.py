@@ -5,8 +5,6 @@ from msgspec import UNSET
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.leader import external_heartbeats
-from nodestate.leader.timers import TICK_S, NodeTimers
 from nodestate.model.command import (
     MissExternalHeartbeats,
     RegisterNodes,
@@ -15,10 +13,12 @@ from nodestate.model.command import (
 )
 from nodestate.model.node import Node, NodeStatus
 from nodestate.model.outcome import HearExternal, NotAnswered
+from nodestate.server.leader import external_heartbeats
+from nodestate.server.leader.timers import TICK_S, NodeTimers
 from tests.build import id_of, key
 from tests.fakes import settle
 from tests.fsm.saving import restoring
-from tests.leader.worlds import World, ask
+from tests.server.leader.worlds import World, ask
 
 TTL_S = 5
 FAILURES = "nodestate_leader_failures_total"

@@ -9,16 +9,16 @@ from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.leader import housekeeping
-from nodestate.leader.housekeeping import ANSWER_S_MAX, DEMANDS_MAX
 from nodestate.model.command import CollectGarbage, DeregisterJob, RegisterJob, SeenNode
 from nodestate.model.job import Job
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import CollectedAnswer, CollectNow, NotAnswered
 from nodestate.planning import garbage
 from nodestate.planning.garbage import RECORDS_PER_COMMAND_MAX
+from nodestate.server.leader import housekeeping
+from nodestate.server.leader.housekeeping import ANSWER_S_MAX, DEMANDS_MAX
 from tests.fakes import settle
-from tests.leader.worlds import World, ask, beat, key_of
+from tests.server.leader.worlds import World, ask, beat, key_of
 
 PASSES = "nodestate_leader_garbage_passes_total"
 COLLECTED = "nodestate_leader_garbage_collected_total"

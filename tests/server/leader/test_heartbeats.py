@@ -11,10 +11,6 @@ from structlog.testing import capture_logs
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import State
-from nodestate.leader.heartbeats import MISSED_BATCH_MAX, SKIPPED_VERDICTS_MAX
-from nodestate.leader.periods import HeartbeatRules, base_ttl_s
-from nodestate.leader.suspicion import Suspicion
-from nodestate.leader.timers import STANDSTILL_S_MAX, TICK_S
 from nodestate.model.command import SERVER, MissHeartbeats, UpdateNodeStatus
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import NodeStatus
@@ -25,10 +21,21 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
+from nodestate.server.leader.heartbeats import MISSED_BATCH_MAX, SKIPPED_VERDICTS_MAX
+from nodestate.server.leader.periods import HeartbeatRules, base_ttl_s
+from nodestate.server.leader.suspicion import Suspicion
+from nodestate.server.leader.timers import STANDSTILL_S_MAX, TICK_S
 from tests.build import id_of, key
 from tests.fakes import settle
 from tests.fsm.saving import restoring
-from tests.leader.worlds import World, ask, beat, heartbeat_of, start_timers, started
+from tests.server.leader.worlds import (
+    World,
+    ask,
+    beat,
+    heartbeat_of,
+    start_timers,
+    started,
+)
 
 FAILOVER_S = 310.0  # of ServerConfig: TTL 300, grace 10
 OWN_S = 25.0  # TTL 10, half as much again by jitter, grace 10

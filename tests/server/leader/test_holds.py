@@ -4,13 +4,13 @@ import pytest
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
-from nodestate.leader import holds
-from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.command import EndHolds, SetHold
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import NodeStatus
+from nodestate.server.leader import holds
+from nodestate.server.leader.term import IDLE_S_MAX
 from tests.build import SECOND_NS
-from tests.leader.worlds import Clients, World, key_of
+from tests.server.leader.worlds import Clients, World, key_of
 
 
 @pytest.fixture

@@ -7,18 +7,9 @@ from hashlib import sha256
 import pytest
 from structlog.testing import capture_logs
 
-from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm import requests
 from nodestate.fsm.snapshot import encode_pieces
-from nodestate.leader import housekeeping
-from nodestate.leader.housekeeping import (
-    LOOK_S,
-    LOOK_S_MAX,
-    LOOK_S_MIN,
-    SILENT_LOOKS_MAX,
-)
-from nodestate.leader.services import NOT_LEADER
 from nodestate.model.command import (
     SERVER,
     AbandonRestore,
@@ -34,6 +25,15 @@ from nodestate.model.outcome import (
     TroublesAnswer,
 )
 from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
+from nodestate.server.calls.caller import VERSION_S_MAX
+from nodestate.server.leader import housekeeping
+from nodestate.server.leader.housekeeping import (
+    LOOK_S,
+    LOOK_S_MAX,
+    LOOK_S_MIN,
+    SILENT_LOOKS_MAX,
+)
+from nodestate.server.leader.services import NOT_LEADER
 from tests.build import set_version
 from tests.fsm.entries import register
 from tests.fsm.states import full_state

@@ -19,7 +19,7 @@ from nodestate.model.outcome import (
 )
 from tests.build import key
 from tests.fakes import settle
-from tests.leader.worlds import ask, heartbeat_of
+from tests.server.leader.worlds import ask, heartbeat_of
 
 TTL_NS = 15_000_000_000
 OWN_S = 25.0  # that TTL, and the grace

@@ -12,17 +12,17 @@ from msgspec.structs import replace
 from nodestate.client import SyncClient
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError
-from nodestate.leader import launcher
 from nodestate.model.batch import Periodic
 from nodestate.model.command import LaunchJobs
 from nodestate.model.job import JobType
 from nodestate.planning.guard import UNGUARDED
+from nodestate.server.leader import launcher
 from nodestate.testing import simulated_cluster
 from tests.build import job_body
 from tests.fakes import settle
 from tests.fsm.saving import restoring
-from tests.leader.worlds import Clients, World
 from tests.planning.works import SECOND_NS, group, job
+from tests.server.leader.worlds import Clients, World
 
 MINUTELY = "* * * * *"
 

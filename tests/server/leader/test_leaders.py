@@ -12,14 +12,12 @@ from hypothesis import given, settings, strategies as st
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.fsm import machine
-from nodestate.leader import heartbeats, services as leader_services
-from nodestate.leader.scheduler import Scheduler
+from nodestate.server.leader import heartbeats, services as leader_services
+from nodestate.server.leader.scheduler import Scheduler
 from tests.build import new_state
 from tests.fakes import FakeLeadership, FakeProposer, FakeReplica, settle
 from tests.fsm.images import decode_state, encode_state, table_digests
 from tests.fsm.invariants import as_stored
-from tests.leader.test_services import SERVICES, service_tasks
-from tests.leader.worlds import World
 from tests.planning.invariants import Before, check_rest
 from tests.planning.test_invariants import (
     KINDS,
@@ -30,6 +28,8 @@ from tests.planning.test_invariants import (
     key,
     registering,
 )
+from tests.server.leader.test_services import SERVICES, service_tasks
+from tests.server.leader.worlds import World
 
 # Nobody beats here: nodes go down and come back as the history says. What is over goes
 # while the history is still going on.
@@ -262,5 +262,5 @@ def test_scheduling_invariants_hold_through_random_leader_changes(history):
         patch.setattr(heartbeats, "TICK_S", TIMERS_LOOKED_AT_S)
         patch.setattr(leader_services, "Scheduler", OneAtATime)
         patch.setattr("nodestate.planning.plan.PLACEMENTS_MAX", 2)
-        patch.setattr("nodestate.leader.housekeeping.LOOK_S_MAX", 60.0)
+        patch.setattr("nodestate.server.leader.housekeeping.LOOK_S_MAX", 60.0)
         asyncio.run(play(history))

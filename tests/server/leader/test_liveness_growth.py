@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from nodestate import leader, planning
+from nodestate import planning
 from nodestate.config.settings import ServerConfig
-from nodestate.leader.heartbeats import HeartbeatMetrics, Heartbeats
 from nodestate.model.outcome import SignsOfLife
+from nodestate.server import leader
+from nodestate.server.leader.heartbeats import HeartbeatMetrics, Heartbeats
 from tests.build import key
-from tests.leader.living import Living
-from tests.leader.worlds import World
+from tests.server.leader.living import Living
+from tests.server.leader.worlds import World
 
 BATCH_MAX = 4
 FOLDERS = tuple(str(Path(one.__file__).parent) for one in (leader, planning))
@@ -29,7 +30,7 @@ def small_batches(monkeypatch):
         "suspicion.NODES_PER_COMMAND_MAX",
         "doubts.NODES_PER_COMMAND_MAX",
     ):
-        monkeypatch.setattr(f"nodestate.leader.{name}", BATCH_MAX, raising=False)
+        monkeypatch.setattr(f"nodestate.server.leader.{name}", BATCH_MAX, raising=False)
 
 
 class Turns:

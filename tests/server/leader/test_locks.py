@@ -8,7 +8,7 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.model.command import ExpireLocks
 from tests.fsm.test_locks import KEY, acquire, renew
-from tests.leader.worlds import World
+from tests.server.leader.worlds import World
 
 
 @pytest.fixture

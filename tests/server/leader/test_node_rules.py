@@ -10,7 +10,7 @@ from structlog.testing import capture_logs
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
-from nodestate.leader import rule_drains
+from nodestate.languages.query.filters import Filter
 from nodestate.model.batch import Parameterized
 from nodestate.model.command import (
     ApplyNodeMeta,
@@ -29,14 +29,14 @@ from nodestate.model.node import NodeStatus, compute_class
 from nodestate.model.node_rule import Action, Budget, Repair, Step
 from nodestate.planning import node_rules as planning
 from nodestate.planning.room import GIVEN_UP, TAKEN
-from nodestate.query.filters import Filter
+from nodestate.server.leader import rule_drains
 from tests import build
 from tests.build import SECOND_NS
 from tests.fsm.ruling import plan_rule, put_rule
-from tests.leader.worlds import Clients, World
 from tests.planning import doubting
 from tests.planning.clusters import roomy
 from tests.planning.works import group, job
+from tests.server.leader.worlds import Clients, World
 
 MINUTE = 60 * SECOND_NS
 DAY_S = 24 * 3600
@@ -752,7 +752,7 @@ async def test_a_drain_that_was_lost_is_proposed_again(world, fleet, gate):
 
 
 async def test_no_drain_begins_while_nodes_are_being_closed(fleet, monkeypatch):
-    monkeypatch.setattr("nodestate.leader.node_rules.STEPS_AT_ONCE_MAX", 1)
+    monkeypatch.setattr("nodestate.server.leader.node_rules.STEPS_AT_ONCE_MAX", 1)
     fleet.start(**DRAINING)
 
     fleet.tell(*range(5))

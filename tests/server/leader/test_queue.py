@@ -6,8 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
-from nodestate.leader.blocked import BlockedEvaluations
-from nodestate.leader.scheduler import FOLLOW_REST_S, UNBLOCK_FAILED_S
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.command import ApplyPlan
 from nodestate.model.evaluation import PlanResult, RejectedNode
@@ -18,11 +16,13 @@ from nodestate.planning.demands import GROUPS_MAX, Demand, demand_of
 from nodestate.planning.ranking import MISSING_CONSUL, MISSING_DEVICES
 from nodestate.planning.scheduling import BATCH_ATTEMPTS_MAX, Scheduling
 from nodestate.planning.vacancies import find_vacancies
-from tests.leader.offices import rank
+from nodestate.server.leader.blocked import BlockedEvaluations
+from nodestate.server.leader.scheduler import FOLLOW_REST_S, UNBLOCK_FAILED_S
 from tests.planning import test_agents_that_fit as fit
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.test_scheduling import sized
 from tests.planning.works import job
+from tests.server.leader.offices import rank
 from tests.steps import finish
 
 WORKERS = 2
@@ -377,7 +377,7 @@ async def test_a_job_that_lost_its_node_and_then_found_no_room_waits_for_room(
 async def test_later_plan_conflicts_do_not_postpone_an_earlier_retry(
     office, monkeypatch
 ):
-    monkeypatch.setattr("nodestate.leader.scheduler.CONFLICT_REST_S", 5)
+    monkeypatch.setattr("nodestate.server.leader.scheduler.CONFLICT_REST_S", 5)
     reject_plans(office, monkeypatch, 2)
     office.add(roomy(1))
 

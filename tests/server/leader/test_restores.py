@@ -7,24 +7,24 @@ import structlog
 
 from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
-from nodestate.leader import rule_drains
-from nodestate.leader.broker import DELIVERIES_MAX
-from nodestate.leader.guard import STALLS_MAX
-from nodestate.leader.term import IDLE_S_MAX, LeaderService
 from nodestate.model import command as commands
 from nodestate.model.job import JobType
 from nodestate.model.node_rule import Action
 from nodestate.model.outcome import Accepted
 from nodestate.planning.room import find_room
+from nodestate.server.leader import rule_drains
+from nodestate.server.leader.broker import DELIVERIES_MAX
+from nodestate.server.leader.guard import STALLS_MAX
+from nodestate.server.leader.term import IDLE_S_MAX, LeaderService
 from tests.fakes import settle
 from tests.fsm.ruling import put_rule, report
 from tests.fsm.saving import restoring
-from tests.leader import duties
-from tests.leader.living import living
-from tests.leader.worlds import World
 from tests.planning.clusters import roomy
 from tests.planning.moving import LONG, Timed
 from tests.planning.works import group, job
+from tests.server.leader import duties
+from tests.server.leader.living import living
+from tests.server.leader.worlds import World
 
 DECISIONS = {
     commands.ApplyPlan: duties.placements,

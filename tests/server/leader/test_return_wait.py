@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from nodestate.fsm.state import State
 from nodestate.model.node import NodeStatus
 from tests.build import key
-from tests.leader.living import living
+from tests.server.leader.living import living
 
 RATE = 0.075
 WAIT_S = 40.0

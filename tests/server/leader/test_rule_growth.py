@@ -9,9 +9,9 @@ import pytest
 from nodestate.config.settings import ServerConfig
 from nodestate.model.command import SetOverallBudget
 from nodestate.model.node_rule import Action, Budget
-from tests.leader.test_node_rules import DAY_S, Fleet, service
-from tests.leader.worlds import World, started
 from tests.runner import sweeps
+from tests.server.leader.test_node_rules import DAY_S, Fleet, service
+from tests.server.leader.worlds import World, started
 
 GROWTH_MAX = 13
 RULES = {

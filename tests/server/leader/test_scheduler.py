@@ -11,12 +11,6 @@ from nodestate import clock
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.state import State
-from nodestate.leader.broker import FIRST_DELAY_S, LATER_DELAY_S, NACK_TIMEOUT_S
-from nodestate.leader.scheduler import (
-    FOLLOW_REST_S,
-    UNBLOCK_FAILED_S,
-)
-from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.command import (
     ApplyPlan,
     EvaluateJob,
@@ -34,6 +28,12 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.plan import compute_plan
 from nodestate.planning.vacancies import find_vacancies
 from nodestate.raft.entries import BODY_BYTES_MAX
+from nodestate.server.leader.broker import FIRST_DELAY_S, LATER_DELAY_S, NACK_TIMEOUT_S
+from nodestate.server.leader.scheduler import (
+    FOLLOW_REST_S,
+    UNBLOCK_FAILED_S,
+)
+from nodestate.server.leader.term import IDLE_S_MAX
 from tests.build import new_state, set_version
 from tests.fsm.saving import restoring
 from tests.planning import test_agents_that_fit as fit, test_devices as devices
@@ -374,8 +374,8 @@ async def test_a_worker_yields_the_event_loop_again_before_proposing_a_large_pla
     async def give_way(_):
         proposed_counts.append(len(office.world.proposed(ApplyPlan)))
 
-    monkeypatch.setattr("nodestate.leader.scheduler.give_way", give_way)
-    monkeypatch.setattr("nodestate.leader.scheduler.SLICED_EVENTS_MIN", 3)
+    monkeypatch.setattr("nodestate.server.leader.scheduler.give_way", give_way)
+    monkeypatch.setattr("nodestate.server.leader.scheduler.SLICED_EVENTS_MIN", 3)
     office.add(roomy(1)).register(job(group(count=count)))
     await office.run()
 
@@ -669,7 +669,7 @@ async def test_an_evaluation_blocked_during_a_vacancy_search_is_not_missed(
             office.scheduler.wake()
         return (yield from find_vacancies(*arguments))
 
-    monkeypatch.setattr("nodestate.leader.scheduler.find_vacancies", searched)
+    monkeypatch.setattr("nodestate.server.leader.scheduler.find_vacancies", searched)
     office.register(job(sized(1000)))
     await office.run(1)
 

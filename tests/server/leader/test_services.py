@@ -7,15 +7,6 @@ import pytest
 import structlog
 
 from nodestate.errors import JournalError, NoLeaderError, RequestError
-from nodestate.leader.guard import SERVICE_FAILED
-from nodestate.leader.housekeeping import (
-    RESET_FILE,
-    no_file,
-    parse_reset_index,
-    read_reset_file,
-)
-from nodestate.leader.services import NOT_LEADER
-from nodestate.leader.term import PAUSE_S_MAX, PAUSE_S_MIN, LeaderService
 from nodestate.model.command import MissHeartbeats, RegisterJob
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
@@ -25,9 +16,18 @@ from nodestate.model.outcome import (
     ResetFileAnswer,
     StartTimers,
 )
+from nodestate.server.leader.guard import SERVICE_FAILED
+from nodestate.server.leader.housekeeping import (
+    RESET_FILE,
+    no_file,
+    parse_reset_index,
+    read_reset_file,
+)
+from nodestate.server.leader.services import NOT_LEADER
+from nodestate.server.leader.term import PAUSE_S_MAX, PAUSE_S_MIN, LeaderService
 from tests.fakes import FakeLeadership, settle
-from tests.leader.worlds import World, ask, beat, heartbeat_of, key_of, started
 from tests.planning.works import job
+from tests.server.leader.worlds import World, ask, beat, heartbeat_of, key_of, started
 
 EXPECTED = "nodestate_leader_heartbeats_expected"
 

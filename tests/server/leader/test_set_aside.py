@@ -8,16 +8,6 @@ from msgspec.structs import replace
 
 from nodestate.errors import NoLeaderError, TextError
 from nodestate.fsm import registry
-from nodestate.leader import contacts, housekeeping, launcher, statuses
-from nodestate.leader.guard import (
-    ERRORS_MAX,
-    NO_PROGRESS,
-    RETRY_S_MAX,
-    SERVICE_FAILED,
-    STALLS_MAX,
-    ServiceGuard,
-)
-from nodestate.leader.scheduler import Scheduler
 from nodestate.model import command as commands
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.node import NodeStatus
@@ -34,8 +24,20 @@ from nodestate.planning import (
 )
 from nodestate.planning.guard import of_job, of_node
 from nodestate.planning.views import JobView
+from nodestate.server.leader import contacts, housekeeping, launcher, statuses
+from nodestate.server.leader.guard import (
+    ERRORS_MAX,
+    NO_PROGRESS,
+    RETRY_S_MAX,
+    SERVICE_FAILED,
+    STALLS_MAX,
+    ServiceGuard,
+)
+from nodestate.server.leader.scheduler import Scheduler
 from tests.fsm.acls import new_token, put_tokens, uuid
-from tests.leader.duties import (
+from tests.planning.clusters import roomy
+from tests.planning.works import SECOND_NS, group, job
+from tests.server.leader.duties import (
     NAMES,
     QUICK,
     Site,
@@ -53,9 +55,7 @@ from tests.leader.duties import (
     silences,
     timed,
 )
-from tests.leader.worlds import World, ask
-from tests.planning.clusters import roomy
-from tests.planning.works import SECOND_NS, group, job
+from tests.server.leader.worlds import World, ask
 
 BAD_NODE = key_of(2)
 SET_ASIDE = "nodestate_leader_set_aside_records"

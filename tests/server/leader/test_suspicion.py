@@ -7,15 +7,15 @@ from itertools import pairwise
 import pytest
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.leader.contacts import CountedAs, NodeContact, SilenceCounts
-from nodestate.leader.periods import MOVE_S
-from nodestate.leader.suspicion import NODES_PER_COMMAND_MAX
-from nodestate.leader.timers import TICK_S
 from nodestate.model.command import ConditionReport, SetConditions, SuspectNodes
 from nodestate.model.node import NodeStatus
+from nodestate.server.leader.contacts import CountedAs, NodeContact, SilenceCounts
+from nodestate.server.leader.periods import MOVE_S
+from nodestate.server.leader.suspicion import NODES_PER_COMMAND_MAX
+from nodestate.server.leader.timers import TICK_S
 from tests.build import key
-from tests.leader.living import living
-from tests.leader.worlds import World
+from tests.server.leader.living import living
+from tests.server.leader.worlds import World
 
 SIGNS_S = 4.5
 DOWN_S = 25.0

@@ -5,10 +5,10 @@ nothing when idle.
 import pytest
 from msgspec.structs import replace
 
+from nodestate.changes.watch import table_key
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.fsm.state import ALLOCATIONS, State
-from nodestate.leader import symptoms
 from nodestate.model.allocation import TaskState
 from nodestate.model.command import (
     RegisterNodes,
@@ -17,10 +17,10 @@ from nodestate.model.command import (
 )
 from nodestate.model.node import Driver, NodeStatus
 from nodestate.planning.symptoms import diagnose
-from nodestate.watch import table_key
+from nodestate.server.leader import symptoms
 from tests.build import allocation, key, node
 from tests.fsm.ruling import report
-from tests.leader.worlds import SECRET, World
+from tests.server.leader.worlds import SECRET, World
 
 
 @pytest.fixture

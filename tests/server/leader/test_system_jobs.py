@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from nodestate.config.settings import ServerConfig
 from nodestate.model.command import ApplyPlan
 from nodestate.model.job import JobType
-from tests.leader.test_queue import batch, names, register_in_order
-from tests.leader.worlds import Clients, World, ask, heartbeat_of
 from tests.planning.clusters import roomy
 from tests.planning.test_system_rollouts import system, versions
+from tests.server.leader.test_queue import batch, names, register_in_order
+from tests.server.leader.worlds import Clients, World, ask, heartbeat_of
 
 ARRIVALS = {
     "joins": lambda office: office.add(roomy(2, cpu=200)),

@@ -3,8 +3,8 @@
 import pytest
 from hypothesis import given, strategies
 
-from nodestate.leader.timers import TICK_S, NodeTimers
-from tests.leader.worlds import key_of
+from nodestate.server.leader.timers import TICK_S, NodeTimers
+from tests.server.leader.worlds import key_of
 
 A, B, C = key_of(1), key_of(2), key_of(3)
 ALL = 100

@@ -10,23 +10,24 @@ import pytest
 
 from nodestate import clock
 from nodestate.acl.permissions import MANAGEMENT
-from nodestate.api.endpoints.doctor import rule_findings
-from nodestate.api.endpoints.metrics import gauges
 from nodestate.fsm.state import State
-from nodestate.leader import services
+from nodestate.model import steps
 from nodestate.model.command import ConditionReport, SetConditions, SetHold
 from nodestate.model.job import JobType
 from nodestate.model.node import Condition, ConditionStatus, Driver, Hold, NodeStatus
 from nodestate.model.node_rule import Budget
 from nodestate.model.text import Timestamp
-from nodestate.planning import fleet, steps
+from nodestate.planning import fleet
 from nodestate.planning.node_rules import pinned
+from nodestate.server.api.endpoints.doctor import rule_findings
+from nodestate.server.api.endpoints.metrics import gauges
+from nodestate.server.leader import services
 from tests.build import SECOND_NS, evaluation
 from tests.fakes import START_NS
 from tests.fsm.ruling import put_rule
-from tests.leader.worlds import Clients, World, started
 from tests.planning.clusters import roomy
 from tests.planning.works import group, job
+from tests.server.leader.worlds import Clients, World, started
 from tests.steps import finish
 from tests.turns import Turns
 

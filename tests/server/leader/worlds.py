@@ -6,10 +6,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
-from nodestate.calls.keyring import Keyring, Members
 from nodestate.config.settings import ServerConfig
-from nodestate.leader.services import LeaderServices
-from nodestate.leader.term import LeaderTerm
 from nodestate.model.command import (
     PurgeNodes,
     RegisterNodes,
@@ -26,6 +23,9 @@ from nodestate.model.outcome import (
     StartTimers,
     TimersAnswer,
 )
+from nodestate.replication.keyring import Keyring, Members
+from nodestate.server.leader.services import LeaderServices
+from nodestate.server.leader.term import LeaderTerm
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.build import key as key_of
 from tests.fakes import (

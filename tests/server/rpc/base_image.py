@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.rpc.docker import PATH, ROOT, Docker, busybox_archive
+from tests.server.rpc.docker import PATH, ROOT, Docker, busybox_archive
 
 PYTHON = ROOT / ".data/python3.13"
 WHEELS = ROOT / ".data/wheels"

@@ -10,16 +10,16 @@ import pytest
 
 from nodestate.interfaces import ServerAddress
 from nodestate.rpc.connection import MemoryBudget
-from nodestate.rpc.listener import RpcListener
-from nodestate.rpc.router import Router
-from nodestate.rpc.server import RpcServer
-from nodestate.rpc.tunnels import Tunnels
-from tests.api.conftest import NODE_ID, SECRET, Api, node_body, running_api
-from tests.api.working import DRIVERS, ROOM, schedule, submit
+from nodestate.server.rpc.listener import RpcListener
+from nodestate.server.rpc.router import Router
+from nodestate.server.rpc.server import RpcServer
+from nodestate.server.rpc.tunnels import Tunnels
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import FakeLeadership, settle
-from tests.rpc.docker import play_with_docker  # noqa: F401  a fixture
-from tests.rpc.scripted import scripted_agent
+from tests.server.api.conftest import NODE_ID, SECRET, Api, node_body, running_api
+from tests.server.api.working import DRIVERS, ROOM, schedule, submit
+from tests.server.rpc.docker import play_with_docker  # noqa: F401  a fixture
+from tests.server.rpc.scripted import scripted_agent
 
 
 class Spawner:

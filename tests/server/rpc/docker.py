@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from cluster.bench.nomad import BOX, ROOT, missing_for_box
-from tests.rpc.box import WAIT_S_MAX, play_in_box
+from tests.server.rpc.box import WAIT_S_MAX, play_in_box
 from tests.waiting import until
 
 PROGRAMS = ROOT / ".data/docker"

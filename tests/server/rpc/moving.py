@@ -15,14 +15,14 @@ import urllib.request
 import psutil
 
 from nodestate.errors import NodestateError
+from nodestate.formats.secret import new_cluster_key
 from nodestate.local.processes import (
     ServerProcess,
     lay_out,
     stop_all,
     take_free_ports,
 )
-from nodestate.secret import new_cluster_key
-from tests.rpc.box import ENVIRONMENT, NOMAD, WAIT_S_MAX, Agent, nomad
+from tests.server.rpc.box import ENVIRONMENT, NOMAD, WAIT_S_MAX, Agent, nomad
 from tests.waiting import until
 
 SERVER = """

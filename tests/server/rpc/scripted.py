@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from nodestate.errors import RpcError
 from nodestate.rpc.client import RpcClient
 from nodestate.rpc.codec import CALLS, MESSAGE_BYTES_MAX, MessageStream, decode
-from tests.api.conftest import NODE_ID, SECRET
+from tests.server.api.conftest import NODE_ID, SECRET
 
 
 class ScriptedAgent:

@@ -9,24 +9,24 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.api.call import HttpCall
 from nodestate.errors import RpcError
+from nodestate.formats.secret import Secret
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
 from nodestate.model.acl import MANAGEMENT, secret_digest
 from nodestate.model.command import AdmitAgents, RaiseVersion
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.secret import Secret
+from nodestate.server.api.call import HttpCall
 from nodestate.tls.contexts import Holder
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.guarding import KINDS, NODE_WRITER, OTHER_SECRET, Guarded
-from tests.api.working import DRIVERS, ROOM
 from tests.build import node_body
 from tests.fakes import as_old_release
 from tests.fsm.acls import new_token, put_tokens
 from tests.fsm.test_restores import restoring
-from tests.rpc.test_task_tokens import jwt
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.server.api.guarding import KINDS, NODE_WRITER, OTHER_SECRET, Guarded
+from tests.server.api.working import DRIVERS, ROOM
+from tests.server.rpc.test_task_tokens import jwt
 
 MANAGER = KINDS["management"]
 VARIABLE = "/v1/var/nomad/jobs/web"

@@ -8,17 +8,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.api.call import HttpCall
 from nodestate.model.command import RaiseVersion
 from nodestate.model.node import ADOPTED
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.server.api.call import HttpCall
 from nodestate.tls.contexts import Holder
-from tests.api.conftest import NODE_ID, SECRET
-from tests.api.test_join_tokens import JOIN, create
 from tests.fakes import as_old_release
 from tests.fsm.saving import load, pieces_of
-from tests.rpc.scripted import scripted_agent
-from tests.rpc.test_admissions import (
+from tests.server.api.conftest import NODE_ID, SECRET
+from tests.server.api.test_join_tokens import JOIN, create
+from tests.server.rpc.scripted import scripted_agent
+from tests.server.rpc.test_admissions import (
     AGENT,
     MANAGER,
     OF_NOMAD,

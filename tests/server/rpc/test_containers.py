@@ -18,9 +18,9 @@ import pytest
 from nodestate.client import Query, SyncClient
 from nodestate.errors import NodestateError
 from tests.build import node_body
-from tests.rpc.base_image import docker_with_base_image, skip_without_programs
-from tests.rpc.box import ask
-from tests.rpc.docker import ROOT
+from tests.server.rpc.base_image import docker_with_base_image, skip_without_programs
+from tests.server.rpc.box import ask
+from tests.server.rpc.docker import ROOT
 from tests.waiting import WORK_DEADLINE_S, until
 
 pytestmark = pytest.mark.release

@@ -7,12 +7,12 @@ from collections import Counter
 
 import pytest
 
-from nodestate.calls.caller import LEADER_POLL_S, POLLS_PER_SECOND_MAX
 from nodestate.errors import RpcError
 from nodestate.interfaces import Recovery
-from nodestate.rpc.endpoints import ENDPOINTS
-from nodestate.rpc.server import CALLS_PER_TURN_MAX
-from tests.api.conftest import NODE_ID, SECRET, node_body
+from nodestate.server.calls.caller import LEADER_POLL_S, POLLS_PER_SECOND_MAX
+from nodestate.server.rpc.endpoints import ENDPOINTS
+from nodestate.server.rpc.server import CALLS_PER_TURN_MAX
+from tests.server.api.conftest import NODE_ID, SECRET, node_body
 
 CROWD = 600
 HEARTBEAT = "Node.UpdateStatus", {"Status": "ready"}
@@ -53,7 +53,7 @@ async def test_a_blocking_read_is_refused_only_at_its_deadline(served, recovery,
 async def test_the_leader_poll_rate_limit_holds_no_call_beyond_its_deadline(
     served, monkeypatch
 ):
-    monkeypatch.setattr("nodestate.calls.caller.POLLS_PER_SECOND_MAX", 0.001)
+    monkeypatch.setattr("nodestate.server.calls.caller.POLLS_PER_SECOND_MAX", 0.001)
     (call,) = await held(served, await served.join(), *BLOCKING_READ)
 
     await served.api.clock.step(served.api.services.config.propose_timeout_s)
@@ -131,7 +131,7 @@ async def test_a_rush_of_calls_begins_few_at_a_time_and_in_order(served, monkeyp
 
 
 async def test_a_heartbeat_bypasses_the_call_queue(serve, monkeypatch):
-    monkeypatch.setattr("nodestate.rpc.server.CALLS_PER_TURN_MAX", 0)
+    monkeypatch.setattr("nodestate.server.rpc.server.CALLS_PER_TURN_MAX", 0)
     served = await serve()
     await served.api.register(SecretID=SECRET)
     agent = await served.connect()

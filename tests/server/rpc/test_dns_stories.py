@@ -11,10 +11,10 @@ from dns import message, query
 from cluster.bench.consul import CONSUL, NEEDS_CONSUL, running_consul
 from tests.agents.hosts import agent
 from tests.agents.resolver import ADDRESS, resolving
-from tests.rpc.box import WAIT_S_MAX, play_in_box
-from tests.rpc.docker import Docker
-from tests.rpc.test_docker_on_both_agents import container, start_ours
-from tests.rpc.test_real_stories import job, running_site, task
+from tests.server.rpc.box import WAIT_S_MAX, play_in_box
+from tests.server.rpc.docker import Docker
+from tests.server.rpc.test_docker_on_both_agents import container, start_ours
+from tests.server.rpc.test_real_stories import job, running_site, task
 from tests.waiting import until
 
 pytestmark = pytest.mark.release

@@ -12,10 +12,10 @@ from itertools import product
 import pytest
 
 from cluster.bench.nomad import ENVIRONMENT, NOMAD
-from tests.rpc.box import WAIT_S_MAX, nomad, watch_terminal
-from tests.rpc.docker import IMAGE, INFRA_IMAGE, Docker, busybox_archive
-from tests.rpc.registry import PASSWORD, USER, serve_image
-from tests.rpc.test_real_stories import ask, job, running_site
+from tests.server.rpc.box import WAIT_S_MAX, nomad, watch_terminal
+from tests.server.rpc.docker import IMAGE, INFRA_IMAGE, Docker, busybox_archive
+from tests.server.rpc.registry import PASSWORD, USER, serve_image
+from tests.server.rpc.test_real_stories import ask, job, running_site
 from tests.waiting import until
 
 OURS, NOMADS = "ours", "client1"

@@ -8,7 +8,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from nodestate.calls.caller import ITERATIONS_TO_READ_FIN
 from nodestate.errors import NoLeaderError, RpcError
 from nodestate.interfaces import Recovery, ServerAddress
 from nodestate.jobspec.agent_support import is_nomad_agent
@@ -18,17 +17,25 @@ from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.start_first import META_KEY
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.rpc.endpoints import ENDPOINTS
+from nodestate.server.calls.caller import ITERATIONS_TO_READ_FIN
+from nodestate.server.rpc.endpoints import ENDPOINTS
 from nodestate.testing import running_cluster
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, node_body
-from tests.api.guarding import KINDS, OTHER_SECRET, guard
-from tests.api.working import ROOM, report, schedule, submit
 from tests.build import SECOND_NS, group_body
 from tests.fakes import settle
 from tests.fsm.pooling import raise_version
 from tests.fsm.test_restores import restoring
 from tests.planning import test_devices as devices
-from tests.rpc.scripted import scripted_agent
+from tests.server.api.conftest import (
+    NODE_ID,
+    OTHER_ID,
+    SECRET,
+    TTL_NS,
+    UNKNOWN_ID,
+    node_body,
+)
+from tests.server.api.guarding import KINDS, OTHER_SECRET, guard
+from tests.server.api.working import ROOM, report, schedule, submit
+from tests.server.rpc.scripted import scripted_agent
 from tests.waiting import DEADLINE_S, until
 
 

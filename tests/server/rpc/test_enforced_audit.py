@@ -5,11 +5,11 @@ import json
 
 import pytest
 
-from nodestate.calls.audit import RETRY_S, AuditFile
 from nodestate.errors import RpcError
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.guarding import OTHER_SECRET
+from nodestate.server.calls.audit import RETRY_S, AuditFile
 from tests.build import instance_body, node_body
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.server.api.guarding import OTHER_SECRET
 
 DRAIN = {"Deadline": 10**12}
 EVENTS = [{"Message": "driver is back"}]

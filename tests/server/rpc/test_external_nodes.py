@@ -3,8 +3,8 @@
 import pytest
 
 from nodestate.errors import RpcError
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.build import external_body, external_node, node_body, register_external
+from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET
 
 
 @pytest.mark.parametrize("secret", ["", SECRET])

@@ -12,12 +12,12 @@ import pytest
 from tests.local.running import running_up
 from tests.manual.test_documentation import text_of
 from tests.manual.test_readme import Reader
-from tests.rpc.box import play_in_box
-from tests.rpc.docker import IMAGE, Docker, busybox_archive
-from tests.rpc.registry import serve_image
-from tests.rpc.test_real_site import TRAEFIK
-from tests.rpc.test_without_consul import skip_without, start
 from tests.runner.warm_command_line import prepared
+from tests.server.rpc.box import play_in_box
+from tests.server.rpc.docker import IMAGE, Docker, busybox_archive
+from tests.server.rpc.registry import serve_image
+from tests.server.rpc.test_real_site import TRAEFIK
+from tests.server.rpc.test_without_consul import skip_without, start
 from tests.waiting import read_until, until
 
 pytestmark = pytest.mark.release

@@ -21,11 +21,11 @@ from nodestate.client import SyncClient
 from nodestate.local.processes import ServerProcess, lay_out
 from tests.agents.hosts import processes_in, script
 from tests.releases import unpack_release
-from tests.rpc.box import WAIT_S_MAX
-from tests.rpc.docker import INFRA_IMAGE, PROGRAMS, Docker
-from tests.rpc.test_docker_on_both_agents import container
-from tests.rpc.test_real_site import visit
-from tests.rpc.test_real_stories import SECOND, job
+from tests.server.rpc.box import WAIT_S_MAX
+from tests.server.rpc.docker import INFRA_IMAGE, PROGRAMS, Docker
+from tests.server.rpc.test_docker_on_both_agents import container
+from tests.server.rpc.test_real_site import visit
+from tests.server.rpc.test_real_stories import SECOND, job
 from tests.waiting import DEADLINE_S, until
 
 KILLS = int(os.environ.get("STORM_KILLS", "6"))

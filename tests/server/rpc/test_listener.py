@@ -11,7 +11,6 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 import pytest
 import uvloop
 
-from nodestate.calls.handshakes import HANDSHAKES_PER_ITERATION_MAX
 from nodestate.config.settings import ServerConfig, split_address
 from nodestate.config.sources import load_config, warning_about_agents
 from nodestate.errors import ConfigError, RpcError
@@ -26,14 +25,21 @@ from nodestate.rpc.codec import (
     decode,
     encode,
 )
-from nodestate.rpc.endpoints import ENDPOINTS
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body, reset_at_close
-from tests.api.guarding import OTHER_SECRET
+from nodestate.server.calls.handshakes import HANDSHAKES_PER_ITERATION_MAX
+from nodestate.server.rpc.endpoints import ENDPOINTS
 from tests.authorities import make_authority
 from tests.fakes import settle
 from tests.handshakes import answers_per_iteration, client_hello
-from tests.rpc.conftest import start_serving, start_with_tls
 from tests.scripted_server import raw_server
+from tests.server.api.conftest import (
+    NODE_ID,
+    OTHER_ID,
+    SECRET,
+    node_body,
+    reset_at_close,
+)
+from tests.server.api.guarding import OTHER_SECRET
+from tests.server.rpc.conftest import start_serving, start_with_tls
 
 
 async def until_closed(reader):
@@ -98,7 +104,9 @@ async def test_listening_on_all_interfaces_accepts_ipv4_and_ipv6(
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
         pytest.skip("needs IPv6")
-    monkeypatch.setattr("nodestate.rpc.listener.listen_address", lambda *_: ("", 0))
+    monkeypatch.setattr(
+        "nodestate.server.rpc.listener.listen_address", lambda *_: ("", 0)
+    )
     served = await serve()
 
     _, writer = await asyncio.open_connection(host, served.address.split(":")[1])

@@ -13,9 +13,9 @@ import pytest
 from nodestate.client import SyncClient
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
-from tests.api.conftest import node_body
 from tests.cli.conftest import run_command
-from tests.rpc.box import (
+from tests.server.api.conftest import node_body
+from tests.server.rpc.box import (
     Agent,
     ask,
     nomad,

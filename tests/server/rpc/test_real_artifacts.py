@@ -14,7 +14,7 @@ from cluster.bench.nomad import ENVIRONMENT
 from nodestate.testing import running_cluster
 from tests.agents.downloads import serving, tar_of, zip_of
 from tests.agents.hosts import script
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
+from tests.server.rpc.box import Agent, nomad, open_agents_ports, play_in_box
 from tests.waiting import until
 
 LINK = {"type": tarfile.SYMTYPE, "linkname": "bin/run"}

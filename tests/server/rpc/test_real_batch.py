@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
+from tests.server.rpc.box import Agent, nomad, open_agents_ports, play_in_box
 from tests.waiting import until
 
 JOB = """

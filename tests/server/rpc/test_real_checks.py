@@ -15,8 +15,14 @@ from cluster.bench.nomad import ENVIRONMENT, NOMAD
 from nodestate.agents.host.health.checks import check_id
 from nodestate.jobspec.blocks import ServiceCheck
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box, watch_terminal
-from tests.rpc.test_real_stories import ask
+from tests.server.rpc.box import (
+    Agent,
+    nomad,
+    open_agents_ports,
+    play_in_box,
+    watch_terminal,
+)
+from tests.server.rpc.test_real_stories import ask
 from tests.waiting import until
 
 OURS = (sys.executable, "-m", "nodestate")

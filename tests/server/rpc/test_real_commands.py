@@ -6,7 +6,14 @@ import pytest
 
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, ask, nomad, open_agents_ports, play_in_box, with_tls
+from tests.server.rpc.box import (
+    Agent,
+    ask,
+    nomad,
+    open_agents_ports,
+    play_in_box,
+    with_tls,
+)
 from tests.waiting import until
 
 JOB = """

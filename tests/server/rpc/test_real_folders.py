@@ -14,7 +14,7 @@ import pytest
 from cluster.bench.nomad import AGENT_CONFIGURATION, ENVIRONMENT, FIRST_TASK_PORT, NOMAD
 from nodestate.config.settings import environment_name
 from tests.cluster.running import STEADY
-from tests.rpc.box import play_in_box
+from tests.server.rpc.box import play_in_box
 from tests.waiting import until
 
 JOB = """

@@ -8,7 +8,7 @@ import pytest
 from nodestate.cli.catalog import find
 from nodestate.testing import running_cluster
 from tests.cli.conftest import run_command
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
+from tests.server.rpc.box import Agent, nomad, open_agents_ports, play_in_box
 from tests.waiting import until
 
 JOB = """

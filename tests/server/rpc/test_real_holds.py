@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.rpc.box import WAIT_S_MAX, nomad, play_in_box, start_nomad
-from tests.rpc.test_real_stories import SECOND, running_site, sleeping
+from tests.server.rpc.box import WAIT_S_MAX, nomad, play_in_box, start_nomad
+from tests.server.rpc.test_real_stories import SECOND, running_site, sleeping
 from tests.waiting import until
 
 DRAINS_ON_SHUTDOWN = {

@@ -8,7 +8,7 @@ import pytest
 
 from cluster.bench.nomad import FIRST_TASK_PORT
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
+from tests.server.rpc.box import Agent, nomad, open_agents_ports, play_in_box
 from tests.waiting import until
 
 SETTINGS = {"heartbeat_ttl_s_min": 0.5, "heartbeat_grace_s": 3.0}

@@ -9,8 +9,8 @@ import pytest
 
 from cluster.bench.nomad import ENVIRONMENT
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, open_agents_ports, play_in_box
-from tests.rpc.test_real_checks import NODES, OURS, SECOND
+from tests.server.rpc.box import Agent, open_agents_ports, play_in_box
+from tests.server.rpc.test_real_checks import NODES, OURS, SECOND
 from tests.waiting import until
 
 SERVER = """

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
+from tests.server.rpc.box import Agent, nomad, open_agents_ports, play_in_box
 from tests.waiting import until
 
 pytestmark = pytest.mark.release

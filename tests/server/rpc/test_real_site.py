@@ -11,7 +11,7 @@ import pytest
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
 from nodestate.wire.nodes import DrainSpec
-from tests.rpc.box import (
+from tests.server.rpc.box import (
     ENVIRONMENT,
     ROOT,
     Agent,
@@ -19,7 +19,7 @@ from tests.rpc.box import (
     open_agents_ports,
     play_in_box,
 )
-from tests.rpc.traefik import write_default_certificate
+from tests.server.rpc.traefik import write_default_certificate
 from tests.waiting import until
 
 TRAEFIK = ROOT / ".data/traefik/bin/traefik"

@@ -11,11 +11,11 @@ import psutil
 import pytest
 
 from nodestate.cli.cluster.snapshot_files import read_sealed_keys
+from nodestate.formats.sealing import new_key_pair, unseal
 from nodestate.local.processes import take_free_ports
-from nodestate.sealing import new_key_pair, unseal
 from nodestate.testing import running_cluster
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.rpc.box import Agent, ask, nomad, play_in_box
+from tests.server.rpc.box import Agent, ask, nomad, play_in_box
 from tests.waiting import DEADLINE_S, until
 
 SECOND = 10**9

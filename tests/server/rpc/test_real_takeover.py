@@ -22,8 +22,8 @@ import socket
 import pytest
 
 from nodestate.local.processes import take_free_ports
-from tests.rpc.box import play_in_box
-from tests.rpc.moving import Site, tasks, tasks_of
+from tests.server.rpc.box import play_in_box
+from tests.server.rpc.moving import Site, tasks, tasks_of
 from tests.waiting import until
 
 JOB = """

@@ -9,7 +9,7 @@ import pytest
 from cluster.bench.nomad import ENVIRONMENT
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, nomad, play_in_box, with_tls
+from tests.server.rpc.box import Agent, nomad, play_in_box, with_tls
 from tests.waiting import until
 
 JOB = r"""

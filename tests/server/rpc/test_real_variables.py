@@ -12,7 +12,7 @@ from nodestate.testing import QUICK, running_cluster
 from nodestate.testing.cluster import Cluster
 from tests.cluster.running import STEADY
 from tests.releases import unpack_release
-from tests.rpc.box import Agent, nomad, play_in_box, with_tls
+from tests.server.rpc.box import Agent, nomad, play_in_box, with_tls
 from tests.waiting import until
 
 JOB = """

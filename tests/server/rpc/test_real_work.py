@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.testing import running_cluster
-from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
+from tests.server.rpc.box import Agent, nomad, open_agents_ports, play_in_box
 from tests.waiting import until
 
 SETTINGS = {"heartbeat_ttl_s_min": 1.0, "heartbeat_grace_s": 30.0}

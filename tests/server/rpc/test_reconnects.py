@@ -9,12 +9,12 @@ import pytest
 from nodestate.errors import RpcError
 from nodestate.fsm.foreign_agents import HELD_OFF, RELEASED
 from nodestate.model.command import MissHeartbeats
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
-from tests.api.guarding import KEY, OTHER_SECRET
-from tests.api.working import schedule, submit
 from tests.build import group_body
 from tests.fsm.test_restores import restoring
-from tests.rpc.test_endpoints import blocked
+from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.server.api.guarding import KEY, OTHER_SECRET
+from tests.server.api.working import schedule, submit
+from tests.server.rpc.test_endpoints import blocked
 
 AS_NOMAD = {"CreateIndex": 0}
 FOREIGN = 50

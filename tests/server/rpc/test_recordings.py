@@ -17,8 +17,8 @@ from nodestate.errors import RpcError
 from nodestate.local.processes import take_free_ports
 from nodestate.model.text import Timestamp, parse_rfc3339
 from nodestate.testing import running_cluster
-from tests.rpc.scripted import scripted_agent
 from tests.rpc.test_wire import recorded
+from tests.server.rpc.scripted import scripted_agent
 
 STORIES = ("01-join", "02-service", "03-batch", "04-reach", "05-drain", "06-purge")
 LISTED = {

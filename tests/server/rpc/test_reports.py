@@ -8,7 +8,7 @@ from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.nodes import WRONG_SECRET
 from nodestate.model.command import AgentReport
 from nodestate.model.outcome import Accepted, RefusedReport
-from nodestate.rpc.reports import BATCH_BYTES_MAX, ReportBatcher
+from nodestate.server.rpc.reports import BATCH_BYTES_MAX, ReportBatcher
 from nodestate.testing.simulated import loop
 
 

@@ -9,21 +9,21 @@ from contextlib import closing
 import aiohttp
 import pytest
 
-from nodestate.api.endpoints.agent_proxy import agent_exec
-from nodestate.api.endpoints.agent_proxy.merged_logs import (
+from nodestate.model.text import Timestamp
+from nodestate.rpc.codec import MESSAGE_BYTES_MAX
+from nodestate.server.api.endpoints.agent_proxy import agent_exec
+from nodestate.server.api.endpoints.agent_proxy.merged_logs import (
     WAITING_LINES_MAX,
     MergedLogs,
 )
-from nodestate.model.text import Timestamp
-from nodestate.rpc import tunnels
-from nodestate.rpc.codec import MESSAGE_BYTES_MAX
+from nodestate.server.rpc import tunnels
 from nodestate.wire.agent_proxy import HEARTBEAT_S
 from tests import build
-from tests.api.conftest import NODE_ID, NODE_PATH, request_bytes
-from tests.api.guarding import OTHER_SECRET, guard
-from tests.api.test_web import OTHER, add_server
-from tests.api.working import DRIVERS, submit
 from tests.fsm.acls import delete_tokens, put_policies
+from tests.server.api.conftest import NODE_ID, NODE_PATH, request_bytes
+from tests.server.api.guarding import OTHER_SECRET, guard
+from tests.server.api.test_web import OTHER, add_server
+from tests.server.api.working import DRIVERS, submit
 
 STATS = f"/v1/client/stats?node_id={NODE_ID}"
 LOGS = "/v1/client/fs/logs/{}?task=app&type=stdout&follow=true&plain=true"

@@ -5,18 +5,18 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from nodestate.calls.cutting import SERVICE_DROPPED
 from nodestate.errors import RpcError
 from nodestate.fsm.state import State
 from nodestate.model.versions import AWAITED_CALLS_VERSION
 from nodestate.rpc.connection import Connection
-from tests.api.conftest import OTHER_ID
-from tests.api.guarding import IN_TEAM, OTHER_SECRET, guard
+from nodestate.server.calls.cutting import SERVICE_DROPPED
 from tests.build import group_body, instance_body, set_version
 from tests.fakes import settle
 from tests.fsm.versions import around
 from tests.fsm.work import instance
-from tests.rpc.test_task_tokens import token_of
+from tests.server.api.conftest import OTHER_ID
+from tests.server.api.guarding import IN_TEAM, OTHER_SECRET, guard
+from tests.server.rpc.test_task_tokens import token_of
 from tests.waiting import soon
 
 UPSERT, DELETE = "ServiceRegistration.Upsert", "ServiceRegistration.DeleteByID"

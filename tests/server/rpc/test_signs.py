@@ -11,12 +11,13 @@ from nodestate.fsm.state import State
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.liveness import Ping, ping_interval_s
 from nodestate.model.outcome import NotAnswered, SignsAnswer, SignsOfLife
-from nodestate.rpc import signs, yamux
+from nodestate.rpc import yamux
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
-from nodestate.rpc.signs import ANSWER_S_MAX, TICK_S, Signs
+from nodestate.server.rpc import signs
+from nodestate.server.rpc.signs import ANSWER_S_MAX, TICK_S, Signs
 from tests.build import key
 from tests.fakes import FakeLeaderCalls
-from tests.leader.worlds import SECRET, World
+from tests.server.leader.worlds import SECRET, World
 
 
 class Agent:

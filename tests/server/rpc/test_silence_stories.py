@@ -21,11 +21,11 @@ from nodestate.client.sync import LoopThread
 from nodestate.local.processes import ServerProcess, lay_out, take_free_ports
 from nodestate.testing import relay
 from nodestate.wire.nodes import DrainSpec
-from tests.rpc.box import play_in_box
-from tests.rpc.test_dns_stories import own_resolver
-from tests.rpc.test_real_stories import SECOND, job, task
-from tests.rpc.test_unnoticed_roll import requesting, urls_of, visit_by_name
-from tests.rpc.test_without_consul import free_address, start_agent
+from tests.server.rpc.box import play_in_box
+from tests.server.rpc.test_dns_stories import own_resolver
+from tests.server.rpc.test_real_stories import SECOND, job, task
+from tests.server.rpc.test_unnoticed_roll import requesting, urls_of, visit_by_name
+from tests.server.rpc.test_without_consul import free_address, start_agent
 from tests.waiting import read_until, until
 
 pytestmark = pytest.mark.release

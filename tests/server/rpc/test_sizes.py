@@ -9,11 +9,12 @@ import msgpack
 import pytest
 
 from nodestate.errors import RpcError
-from nodestate.rpc import connection, server, yamux
+from nodestate.rpc import connection, yamux
 from nodestate.rpc.values import ValueReader
-from tests.api.conftest import NODE_ID, SECRET, node_body
-from tests.api.working import schedule, submit
+from nodestate.server.rpc import server
 from tests.build import group_body
+from tests.server.api.conftest import NODE_ID, SECRET, node_body
+from tests.server.api.working import schedule, submit
 
 SMALL = {
     "Resources": {"CPU": 1, "MemoryMB": 10},

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from nodestate.acl.permissions import Permissions, Resolver
 from nodestate.acl.policies import VARIABLE_READ, VARIABLE_WRITE, parse_policy
 from nodestate.acl.tasks import Claims, claims_of, signer_of
+from nodestate.formats.secret import Secret
 from nodestate.fsm.allocations import evolve_allocation_removed
 from nodestate.fsm.state import State
 from nodestate.jobspec.defaults import complete_job
@@ -19,12 +20,11 @@ from nodestate.model.event import AllocationRemoved
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.variable import PATH_CHARACTERS_MAX
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.secret import Secret
-from tests.api.conftest import OTHER_ID
-from tests.api.guarding import DENIED, KINDS, NOT_FOUND, OTHER_SECRET, guard
-from tests.api.test_children import CLOCK, PRINT
-from tests.api.working import schedule
 from tests.build import job_body
+from tests.server.api.conftest import OTHER_ID
+from tests.server.api.guarding import DENIED, KINDS, NOT_FOUND, OTHER_SECRET, guard
+from tests.server.api.test_children import CLOCK, PRINT
+from tests.server.api.working import schedule
 
 MANAGER = KINDS["management"]
 READS_NODES = 'node { policy = "read" }'

@@ -9,9 +9,9 @@ from nodestate.testing import running_cluster
 from tests.cluster.running import STEADY
 from tests.manual.test_documentation import commands_of, text_of
 from tests.manual.test_readme import Reader
-from tests.rpc.test_guides import DOCKER_GUIDE, docker_with_busybox
-from tests.rpc.test_without_consul import start
 from tests.runner.warm_command_line import prepared
+from tests.server.rpc.test_guides import DOCKER_GUIDE, docker_with_busybox
+from tests.server.rpc.test_without_consul import start
 from tests.waiting import until
 
 SECURITY_GUIDE = "docs/operate/security.md"

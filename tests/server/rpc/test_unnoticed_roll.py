@@ -2,7 +2,7 @@
 drained in turn.
 
 The test plays the roll that starts each replacement first.
-`python -m tests.rpc.test_unnoticed_roll` also plays the two control runs, and prints the figures of
+`python -m tests.server.rpc.test_unnoticed_roll` also plays the two control runs, and prints the figures of
 docs/internals/performance.md.
 
 Traefik has the manual's settings and a default certificate, and the nodes are asked in turn for the
@@ -44,11 +44,11 @@ from cluster.bench.nomad import IN_BOX, laid_out_nomad
 from nodestate.client import SyncClient
 from nodestate.local.processes import take_free_ports
 from nodestate.wire.nodes import DrainSpec
-from tests.rpc.box import WAIT_S_MAX, Agent, nomad, play_in_box
-from tests.rpc.docker import IMAGE, Docker, box_with_cgroups
-from tests.rpc.test_dns_stories import own_resolver
-from tests.rpc.test_real_site import TRAEFIK, visit
-from tests.rpc.test_without_consul import (
+from tests.server.rpc.box import WAIT_S_MAX, Agent, nomad, play_in_box
+from tests.server.rpc.docker import IMAGE, Docker, box_with_cgroups
+from tests.server.rpc.test_dns_stories import own_resolver
+from tests.server.rpc.test_real_site import TRAEFIK, visit
+from tests.server.rpc.test_without_consul import (
     read,
     skip_without,
     start,
@@ -289,6 +289,6 @@ def print_figures(*stories):
 
 if __name__ == "__main__":
     # The box imports a story by the name of its module.
-    from tests.rpc import test_unnoticed_roll as own
+    from tests.server.rpc import test_unnoticed_roll as own
 
     print_figures(own.a_roll_that_starts_first, own.a_roll, own.drains_by_nomad)

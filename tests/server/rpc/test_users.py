@@ -6,9 +6,9 @@ import json
 import pytest
 
 from nodestate.errors import RpcError
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
-from tests.api.guarding import IN_TEAM, KINDS, NODE_WRITER, OTHER_SECRET, guard
 from tests.fsm.acls import delete_tokens, uuid
+from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
+from tests.server.api.guarding import IN_TEAM, KINDS, NODE_WRITER, OTHER_SECRET, guard
 
 ASKED = {"DrainStrategy": {"Deadline": 5}, "Eligibility": "ineligible"}
 OVER_HTTP = {
@@ -118,7 +118,7 @@ async def test_nodes_are_listed_by_prefix_filter_and_page(served):
 async def test_without_acls_user_calls_are_denied_on_a_connection_of_no_node(
     served, method, monkeypatch
 ):
-    monkeypatch.setattr("nodestate.rpc.call.PROOF_S_MAX", 0)
+    monkeypatch.setattr("nodestate.server.rpc.call.PROOF_S_MAX", 0)
     await served.join()
     stranger = await served.connect()
 

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from nodestate.errors import RpcError
-from tests.api.guarding import KINDS, guard, lagging
-from tests.api.working import schedule
 from tests.fsm.acls import delete_tokens, new_token, put_tokens, uuid
-from tests.rpc.test_task_tokens import token_of
+from tests.server.api.guarding import KINDS, guard, lagging
+from tests.server.api.working import schedule
+from tests.server.rpc.test_task_tokens import token_of
 
 READ, LIST = "Variables.Read", "Variables.List"
 BODY = {"Items": {"a": "b"}}

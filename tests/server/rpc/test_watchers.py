@@ -7,20 +7,20 @@ from urllib.parse import urlencode
 import pytest
 from msgspec.structs import replace
 
-from nodestate.calls import changes
-from nodestate.calls.services import Choice
+from nodestate.changes.watch import Waiter
 from nodestate.errors import RpcError
 from nodestate.fsm.state import VARIABLES, State
 from nodestate.model.acl import secret_digest
 from nodestate.model.node_id import node_key
 from nodestate.model.settings import VERSION
-from nodestate.watch import Waiter
-from tests.api.guarding import KINDS, guard
-from tests.api.restoring import restore, snapshot_of
-from tests.api.working import still_waits
+from nodestate.server.calls import changes
+from nodestate.server.calls.services import Choice
 from tests.build import new_state
 from tests.fsm.work import instance, update_services
-from tests.rpc.test_task_tokens import grant, token_of
+from tests.server.api.guarding import KINDS, guard
+from tests.server.api.restoring import restore, snapshot_of
+from tests.server.api.working import still_waits
+from tests.server.rpc.test_task_tokens import grant, token_of
 
 MANAGER = KINDS["management"]
 OWN = "nomad/jobs/web"

@@ -8,11 +8,17 @@ from collections import Counter
 
 import pytest
 
-from tests.rpc.box import nomad
-from tests.rpc.docker import IMAGE, Docker
-from tests.rpc.test_docker_on_both_agents import NOMADS, OURS, start_ours
-from tests.rpc.test_real_site import INSTALL, TRAEFIK, start_traefik, visit, visiting
-from tests.rpc.test_real_stories import running_site
+from tests.server.rpc.box import nomad
+from tests.server.rpc.docker import IMAGE, Docker
+from tests.server.rpc.test_docker_on_both_agents import NOMADS, OURS, start_ours
+from tests.server.rpc.test_real_site import (
+    INSTALL,
+    TRAEFIK,
+    start_traefik,
+    visit,
+    visiting,
+)
+from tests.server.rpc.test_real_stories import running_site
 from tests.waiting import until
 
 JOB = """

@@ -14,11 +14,11 @@ import yaml
 from cluster.bench.consul import CONSUL, running_consul
 from cluster.bench.nomad import ENVIRONMENT, ROOT
 from nodestate.local.processes import take_free_ports
-from tests.rpc.box import nomad, play_in_box
-from tests.rpc.docker import IMAGE, Docker
-from tests.rpc.test_real_site import TRAEFIK, visit, visiting
-from tests.rpc.test_real_stories import SECOND, ask, job, running_site, task
-from tests.rpc.traefik import write_default_certificate
+from tests.server.rpc.box import nomad, play_in_box
+from tests.server.rpc.docker import IMAGE, Docker
+from tests.server.rpc.test_real_site import TRAEFIK, visit, visiting
+from tests.server.rpc.test_real_stories import SECOND, ask, job, running_site, task
+from tests.server.rpc.traefik import write_default_certificate
 from tests.waiting import read_until, until
 
 PROMETHEUS = ROOT / ".data/prometheus/bin/prometheus"

@@ -6,7 +6,7 @@ from playwright.sync_api import expect
 from cluster.workload.fleet import make_fleet, node_id
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
-from tests.web.driving import (
+from tests.server.web.driving import (
     click,
     client_tokens,
     condition,

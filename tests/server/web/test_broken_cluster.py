@@ -12,8 +12,8 @@ from playwright.sync_api import expect
 from tests.cli.conftest import run_command
 from tests.local.running import running_up
 from tests.manual.test_documentation import commands_of
+from tests.server.web.driving import assert_accessible, click, headline, main
 from tests.waiting import until
-from tests.web.driving import assert_accessible, click, headline, main
 
 PAGE = "docs/start/break-a-cluster.md"
 ELECTION = r"server\d leads, after \d+\.\d s without a leader"

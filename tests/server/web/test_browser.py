@@ -21,10 +21,9 @@ from nodestate.storage.applied import APPLIED_FILE
 from nodestate.testing import running_cluster
 from nodestate.testing.testbed import SETTINGS
 from tests.build import instance_body
-from tests.rpc.scripted import scripted_agent
-from tests.waiting import until
-from tests.web.conftest import DESKTOP
-from tests.web.driving import (
+from tests.server.rpc.scripted import scripted_agent
+from tests.server.web.conftest import DESKTOP
+from tests.server.web.driving import (
     EMPTY_PAGE,
     MARKUP,
     PHONE,
@@ -44,6 +43,7 @@ from tests.web.driving import (
     sign_in,
     visit,
 )
+from tests.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 

@@ -13,9 +13,8 @@ from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
 from tests.agents.hosts import agent
 from tests.local.running import running_up
-from tests.waiting import until
-from tests.web.conftest import DESKTOP
-from tests.web.driving import (
+from tests.server.web.conftest import DESKTOP
+from tests.server.web.driving import (
     MARKUP,
     PHONE,
     assert_accessible,
@@ -28,6 +27,7 @@ from tests.web.driving import (
     sign_in,
     visit,
 )
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.release,

@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
 from nodestate.wire.work import SubmissionSent
-from tests.web.driving import (
+from tests.server.web.driving import (
     MARKUP,
     PHONE,
     assert_shown_well,

@@ -13,9 +13,8 @@ from nodestate.model.allocation import TIMED_OUT, TaskEvent, TaskState, failure_
 from nodestate.model.encoding import encode_json
 from nodestate.wire.nodes import DrainSpec
 from tests.build import instance_body
-from tests.rpc.scripted import scripted_agent
-from tests.waiting import until
-from tests.web.driving import (
+from tests.server.rpc.scripted import scripted_agent
+from tests.server.web.driving import (
     EMPTY_PAGE,
     MARKUP,
     PHONE,
@@ -29,6 +28,7 @@ from tests.web.driving import (
     rows,
     visit,
 )
+from tests.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 

@@ -7,8 +7,7 @@ from nodestate.client import SyncClient
 from nodestate.model.outcome import NOT_YET
 from nodestate.testing import running_cluster
 from nodestate.wire.work import SubmissionSent
-from tests.waiting import until
-from tests.web.driving import (
+from tests.server.web.driving import (
     assert_accessible,
     click,
     client_tokens,
@@ -17,6 +16,7 @@ from tests.web.driving import (
     main,
     sign_in,
 )
+from tests.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 

@@ -5,8 +5,8 @@ from playwright.sync_api import expect
 
 from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate.testing import running_cluster
+from tests.server.web.driving import assert_accessible, condition, details, job, main
 from tests.waiting import until
-from tests.web.driving import assert_accessible, condition, details, job, main
 
 pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 

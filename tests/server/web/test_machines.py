@@ -15,9 +15,8 @@ from nodestate import __version__
 from nodestate.jobspec.agent_support import is_simulated, runs_real_tasks
 from nodestate.model.node import ADOPTED
 from tests import build
-from tests.rpc.scripted import scripted_agent
-from tests.waiting import until
-from tests.web.driving import (
+from tests.server.rpc.scripted import scripted_agent
+from tests.server.web.driving import (
     EMPTY_PAGE,
     MARKUP,
     PHONE,
@@ -33,6 +32,7 @@ from tests.web.driving import (
     rows,
     visit,
 )
+from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("browser")]
 

@@ -11,8 +11,15 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.testing import running_cluster
 from nodestate.wire.nodes import DrainSpec
 from tests.agents.hosts import agent, script
+from tests.server.web.driving import (
+    assert_accessible,
+    click,
+    condition,
+    details,
+    job,
+    main,
+)
 from tests.waiting import until
-from tests.web.driving import assert_accessible, click, condition, details, job, main
 
 pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from playwright.sync_api import expect
 
-from tests.web.driving import (
+from tests.server.web.driving import (
     MARKUP,
     PHONE,
     assert_shown_well,

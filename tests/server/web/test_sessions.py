@@ -12,8 +12,7 @@ from nodestate.client_tls import client_context
 from nodestate.local.processes import ServerProcess, lay_out, stop_all
 from nodestate.testing import running_cluster
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.waiting import until
-from tests.web.driving import (
+from tests.server.web.driving import (
     click,
     client_tokens,
     enter,
@@ -22,6 +21,7 @@ from tests.web.driving import (
     sign_in,
     visit,
 )
+from tests.waiting import until
 
 pytestmark = pytest.mark.release
 

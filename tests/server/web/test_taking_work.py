@@ -8,8 +8,7 @@ from playwright.sync_api import expect
 
 from cluster.workload.fleet import make_fleet, make_node, node_id
 from nodestate.model.text import NANOSECONDS
-from tests.waiting import until
-from tests.web.driving import (
+from tests.server.web.driving import (
     assert_accessible,
     click,
     condition,
@@ -20,6 +19,7 @@ from tests.web.driving import (
     rows,
     visit,
 )
+from tests.waiting import until
 
 pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 

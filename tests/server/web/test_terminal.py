@@ -16,8 +16,7 @@ from playwright.sync_api import expect
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
 from tests.agents.hosts import agent, script
-from tests.waiting import until
-from tests.web.driving import (
+from tests.server.web.driving import (
     MARKUP,
     PHONE,
     assert_accessible,
@@ -31,6 +30,7 @@ from tests.web.driving import (
     sign_in,
     visit,
 )
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.release,

@@ -12,7 +12,7 @@ from nodestate.client.acl import RoleSpec, TokenSpec
 from nodestate.errors import ResponseError
 from nodestate.model.acl import PolicyLink, RoleLink
 from nodestate.testing import running_cluster
-from tests.web.driving import (
+from tests.server.web.driving import (
     MARKUP,
     PHONE,
     assert_accessible,

@@ -26,7 +26,7 @@ from multidict import CIMultiDict
 from nodestate.agents.host.threads import Threads
 from nodestate.client_tls import shared_context
 from nodestate.model.text import host_and_port
-from nodestate.resolving import NameResolver
+from nodestate.system.resolving import NameResolver
 
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"

@@ -19,11 +19,11 @@ from nodestate.agents.host.names.catalog import RENEW_S, Catalog, Known
 from nodestate.agents.host.threads import READERS
 from nodestate.clock import Clock
 from nodestate.errors import ConfigError, RequestError, UnreachableError
+from nodestate.languages.query import expressions
+from nodestate.languages.query.filters import compile_filter
 from nodestate.model.node import Record
 from nodestate.model.service import CRITICAL, PASSING, STOPPING, WARNING, selected
 from nodestate.model.text import parse_bool, parse_duration_ns
-from nodestate.query import expressions
-from nodestate.query.filters import compile_filter
 from nodestate.wire.services import NAMES_MAX, FoundInstance
 
 CONNECTIONS_MAX: Final = 1_024

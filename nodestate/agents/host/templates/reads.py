@@ -16,6 +16,14 @@ from nodestate.client.connections import CONNECTIONS_MAX
 from nodestate.client.messages import Reply, path_of
 from nodestate.client.reads import nonempty_strings
 from nodestate.errors import NodestateError, ResponseError, is_temporary
+from nodestate.languages.templating import (
+    Dependency,
+    Service,
+    ServiceName,
+    Silence,
+    Variable,
+    VariableMetadata,
+)
 from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.service import (
     CRITICAL,
@@ -23,14 +31,6 @@ from nodestate.model.service import (
     STOPPING,
     WARNING,
     as_heard,
-)
-from nodestate.templating import (
-    Dependency,
-    Service,
-    ServiceName,
-    Silence,
-    Variable,
-    VariableMetadata,
 )
 from nodestate.wire.services import (
     DOUBTED,

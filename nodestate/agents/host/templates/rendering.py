@@ -30,7 +30,6 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from nodestate import templating
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import (
     environment_of,
@@ -64,14 +63,15 @@ from nodestate.clock import Clock, IdSource, wait_or_set
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.jobspec.blocks import Template, templates_of
 from nodestate.jobspec.drivers import traits_of
-from nodestate.model.job import Identity as IdentityBlock, Task
-from nodestate.templating import (
+from nodestate.languages import templating
+from nodestate.languages.templating import (
     Dependency,
     Rendering,
     SilenceRule,
     TemplateError,
 )
-from nodestate.templating.limits import OUTPUT_BYTES_MAX, TEMPLATE_BYTES_MAX
+from nodestate.languages.templating.limits import OUTPUT_BYTES_MAX, TEMPLATE_BYTES_MAX
+from nodestate.model.job import Identity as IdentityBlock, Task
 
 WATCHES_MAX: Final = 1000
 """How many variables and services the templates of one task may read."""

@@ -30,43 +30,11 @@ from nodestate.acl.rules import (
     policy_stub,
     token_answer,
 )
-from nodestate.api import call as api_call, request, views
-from nodestate.api.call import (
-    HttpCall,
-    check_enabled,
-    denied,
-    filter_of,
-    index_line,
-    list_by_name,
-    read_headers,
-    read_list,
-    select_page,
-    text_reply,
-    written,
-)
-from nodestate.api.filtered import FilteredToken
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
-    DELETES,
-    NOTHING,
-    READING,
-    READS,
-    WRITES,
-    Route,
-    indexless_read,
-    list_of,
-    read_of,
-    switch,
-    write_of,
-)
-from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import authorize_if, make_current
-from nodestate.calls.caller import ask_leader
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.permissions import ANY_TOKEN, MANAGEMENT, OPEN
-from nodestate.calls.waiting import wait_until_fresh, wait_until_past
+from nodestate.changes.watch import WatchKey, record_key, table_key
 from nodestate.clock import Pace
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
+from nodestate.formats.secret import Secret
+from nodestate.formats.texts import BYTE_ORDER_MARK
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import (
     ACL_POLICIES,
@@ -75,6 +43,7 @@ from nodestate.fsm.state import (
     BOOTSTRAP_KEY,
     State,
 )
+from nodestate.languages.query.paging import parse_record_token
 from nodestate.model.acl import (
     ALL_JOBS,
     ANONYMOUS_POLICY,
@@ -117,10 +86,41 @@ from nodestate.model.text import (
     format_duration,
     parse_duration_ns,
 )
-from nodestate.query.paging import parse_record_token
-from nodestate.secret import Secret
-from nodestate.texts import BYTE_ORDER_MARK
-from nodestate.watch import WatchKey, record_key, table_key
+from nodestate.server.api import call as api_call, request, views
+from nodestate.server.api.call import (
+    HttpCall,
+    check_enabled,
+    denied,
+    filter_of,
+    index_line,
+    list_by_name,
+    read_headers,
+    read_list,
+    select_page,
+    text_reply,
+    written,
+)
+from nodestate.server.api.filtered import FilteredToken
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
+    DELETES,
+    NOTHING,
+    READING,
+    READS,
+    WRITES,
+    Route,
+    indexless_read,
+    list_of,
+    read_of,
+    switch,
+    write_of,
+)
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.authorization import authorize_if, make_current
+from nodestate.server.calls.caller import ask_leader
+from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.permissions import ANY_TOKEN, MANAGEMENT, OPEN
+from nodestate.server.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.wire.acl import (
     BootstrapSent,
     PermissionsShown,

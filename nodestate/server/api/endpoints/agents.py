@@ -6,11 +6,14 @@ from typing import Final
 
 from aiohttp import web
 
-from nodestate.api.call import HttpCall, begin_read, index_line
-from nodestate.api.endpoints.nodes import check_same_node
-from nodestate.api.replies import NO_STORE, Reply, UpgradeReply
-from nodestate.api.request import check_region
-from nodestate.api.route import (
+from nodestate.errors import RequestError
+from nodestate.fsm.nodes import refuse_agent
+from nodestate.model.decoding import list_at
+from nodestate.server.api.call import HttpCall, begin_read, index_line
+from nodestate.server.api.endpoints.nodes import check_same_node
+from nodestate.server.api.replies import NO_STORE, Reply, UpgradeReply
+from nodestate.server.api.request import check_region
+from nodestate.server.api.route import (
     NEVER,
     READING,
     READS,
@@ -21,14 +24,11 @@ from nodestate.api.route import (
     Route,
     write_of,
 )
-from nodestate.calls import agents as agent_calls
-from nodestate.calls.admissions import task_tokens
-from nodestate.calls.audit import Audit
-from nodestate.calls.permissions import NODE_SECRET, OWN_AGENT
-from nodestate.calls.problems import refused, too_large
-from nodestate.errors import RequestError
-from nodestate.fsm.nodes import refuse_agent
-from nodestate.model.decoding import list_at
+from nodestate.server.calls import agents as agent_calls
+from nodestate.server.calls.admissions import task_tokens
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.permissions import NODE_SECRET, OWN_AGENT
+from nodestate.server.calls.problems import refused, too_large
 from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
 from nodestate.wire.nodes import (
     EventsEmitted,

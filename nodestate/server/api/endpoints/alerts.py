@@ -10,21 +10,6 @@ from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from typing import Final
 
-from nodestate.api.call import HttpCall, index_line
-from nodestate.api.replies import Reply
-from nodestate.api.request import check_region
-from nodestate.api.route import (
-    BATCH_LIMIT,
-    INDEX,
-    WITH_BODY,
-    WRITES,
-    WRITING,
-    Operation,
-    Route,
-)
-from nodestate.api.shapes import encode
-from nodestate.calls.authorization import make_fresh
-from nodestate.calls.permissions import NODE_WRITE
 from nodestate.clock import Pace, in_slices
 from nodestate.errors import NodestateError, OutcomeUnknownError, RequestError
 from nodestate.fsm.conditions import TOO_MANY, decide_set_conditions, is_overruled
@@ -43,8 +28,23 @@ from nodestate.model.decoding import misfit_text
 from nodestate.model.node import NodeKey
 from nodestate.model.node_id import typed_digits
 from nodestate.model.outcome import Refused
+from nodestate.model.steps import RUN_RECORDS, Steps
 from nodestate.model.text import SHOWN_MAX, excerpt
-from nodestate.planning.steps import RUN_RECORDS, Steps
+from nodestate.server.api.call import HttpCall, index_line
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import check_region
+from nodestate.server.api.route import (
+    BATCH_LIMIT,
+    INDEX,
+    WITH_BODY,
+    WRITES,
+    WRITING,
+    Operation,
+    Route,
+)
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.authorization import make_fresh
+from nodestate.server.calls.permissions import NODE_WRITE
 from nodestate.wire.alerts import AlertSent, AlertSkipped, AlertsSent, AlertsTaken
 from nodestate.wire.problems import OUTCOME_UNKNOWN, ProblemError
 

@@ -9,8 +9,29 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 
 from nodestate.acl.policies import ALLOC_LIFECYCLE, READ_JOB
-from nodestate.api import request, views
-from nodestate.api.call import (
+from nodestate.changes.watch import table_key
+from nodestate.clock import take_turn
+from nodestate.errors import RequestError
+from nodestate.fsm.evaluations import is_safe_to_delete
+from nodestate.fsm.keys import evaluation_allocations_key
+from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
+from nodestate.jobspec.shown import shown_job
+from nodestate.languages.query.filters import Filter
+from nodestate.languages.query.paging import parse_record_token
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    Allocation,
+    DesiredTransition,
+)
+from nodestate.model.command import DeleteEvaluations, MarkAllocations, StartAllocation
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import Job, JobVersionKey
+from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id, record_id_prefix
+from nodestate.model.outcome import ALLOCATION_NOT_FOUND, EVALUATION_NOT_FOUND
+from nodestate.model.text import NANOSECONDS
+from nodestate.server.api import request, views
+from nodestate.server.api.call import (
     HttpCall,
     begin_read,
     contact_lines,
@@ -23,26 +44,26 @@ from nodestate.api.call import (
     select_page,
     text_reply,
 )
-from nodestate.api.cursors import (
+from nodestate.server.api.cursors import (
     CURSOR,
     PARTIAL,
     PARTIAL_LINE,
     cursor_line,
     encode_removal,
 )
-from nodestate.api.fields import FIELDS, AllocationFields
-from nodestate.api.filtered import FilteredAllocation, FilteredEvaluation
-from nodestate.api.lists import Selection, encode_parts
-from nodestate.api.past import PastState
-from nodestate.api.records import (
+from nodestate.server.api.fields import FIELDS, AllocationFields
+from nodestate.server.api.filtered import FilteredAllocation, FilteredEvaluation
+from nodestate.server.api.lists import Selection, encode_parts
+from nodestate.server.api.past import PastState
+from nodestate.server.api.records import (
     NO_SHUTDOWN_DELAY,
     by_creation,
     permit_change,
     read_record,
     visible,
 )
-from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
-from nodestate.api.route import (
+from nodestate.server.api.replies import JSON_TYPE, EndlessReply, Reply
+from nodestate.server.api.route import (
     DELETES,
     FILTER,
     NAMESPACES,
@@ -57,38 +78,21 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.api.shapes import encode_allocation_stub, job_as_run, shown_evaluation
-from nodestate.calls.agents import allocations_of, refuse_former_agent
-from nodestate.calls.options import Query, ReadOptions
-from nodestate.calls.permissions import (
+from nodestate.server.api.shapes import (
+    encode_allocation_stub,
+    job_as_run,
+    shown_evaluation,
+)
+from nodestate.server.calls.agents import allocations_of, refuse_former_agent
+from nodestate.server.calls.options import Query, ReadOptions
+from nodestate.server.calls.permissions import (
     ALLOCATION_LIFECYCLE,
     ALLOCATION_READ,
     MANAGEMENT,
     NAMESPACE_READ_JOB,
     NODE_READ_OR_OWN_AGENT,
 )
-from nodestate.calls.problems import writing_batch
-from nodestate.clock import take_turn
-from nodestate.errors import RequestError
-from nodestate.fsm.evaluations import is_safe_to_delete
-from nodestate.fsm.keys import evaluation_allocations_key
-from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
-from nodestate.jobspec.shown import shown_job
-from nodestate.model.allocation import (
-    COMPLETE,
-    FAILED,
-    Allocation,
-    DesiredTransition,
-)
-from nodestate.model.command import DeleteEvaluations, MarkAllocations, StartAllocation
-from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobVersionKey
-from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id, record_id_prefix
-from nodestate.model.outcome import ALLOCATION_NOT_FOUND, EVALUATION_NOT_FOUND
-from nodestate.model.text import NANOSECONDS
-from nodestate.query.filters import Filter
-from nodestate.query.paging import parse_record_token
-from nodestate.watch import table_key
+from nodestate.server.calls.problems import writing_batch
 from nodestate.wire.work import (
     AllocationStopped,
     AllocationStub,

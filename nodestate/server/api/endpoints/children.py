@@ -5,36 +5,6 @@ from base64 import b64decode
 from typing import Final
 
 from nodestate.acl.policies import DISPATCH_JOB
-from nodestate.api.call import (
-    HttpCall,
-    begin_read,
-    index_line,
-    read_job_record,
-    text_reply,
-)
-from nodestate.api.endpoints.jobs.paths import key_of
-from nodestate.api.endpoints.jobs.writes import (
-    OTHER_ID_IN_BODY,
-    check_open,
-    key_of_write,
-)
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
-    NAMESPACE,
-    READS,
-    WRITES,
-    Parameter,
-    Route,
-    read_of,
-    write_of,
-)
-from nodestate.api.shapes import encode
-from nodestate.calls.authorization import authorize_if
-from nodestate.calls.permissions import (
-    JOB_DISPATCH,
-    JOB_FORCE_LAUNCH,
-    NAMESPACE_READ_JOB,
-)
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.model.batch import DISPATCH_INFIX
@@ -43,6 +13,36 @@ from nodestate.model.job import PRIORITY_MAX
 from nodestate.model.outcome import JOB_NOT_FOUND
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.launches import expected_launch
+from nodestate.server.api.call import (
+    HttpCall,
+    begin_read,
+    index_line,
+    read_job_record,
+    text_reply,
+)
+from nodestate.server.api.endpoints.jobs.paths import key_of
+from nodestate.server.api.endpoints.jobs.writes import (
+    OTHER_ID_IN_BODY,
+    check_open,
+    key_of_write,
+)
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
+    NAMESPACE,
+    READS,
+    WRITES,
+    Parameter,
+    Route,
+    read_of,
+    write_of,
+)
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.authorization import authorize_if
+from nodestate.server.calls.permissions import (
+    JOB_DISPATCH,
+    JOB_FORCE_LAUNCH,
+    NAMESPACE_READ_JOB,
+)
 from nodestate.wire import ABSENT
 from nodestate.wire.work import DispatchSent, JobDispatched, JobLaunched, LaunchShown
 

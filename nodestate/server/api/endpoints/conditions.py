@@ -4,15 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.api.call import HttpCall, begin_read, index_line, read, text_reply
-from nodestate.api.endpoints.nodes import last_segment, load_node
-from nodestate.api.replies import Reply
-from nodestate.api.route import DELETES, READS, WRITES, Route, read_of, write_of
-from nodestate.api.shapes import describe_update
-from nodestate.calls.agents import claimed_secret_digest
-from nodestate.calls.authorization import make_fresh
-from nodestate.calls.permissions import NODE_READ_OR_OWN_AGENT, NODE_WRITE_OR_OWN_AGENT
-from nodestate.calls.problems import refused
+from nodestate.changes.watch import record_key
 from nodestate.errors import RequestError
 from nodestate.fsm.conditions import decide_set_conditions, is_overruled
 from nodestate.fsm.state import NODES
@@ -33,7 +25,18 @@ from nodestate.model.decoding import misfit_text
 from nodestate.model.node import Condition
 from nodestate.model.outcome import NODE_NOT_FOUND, Accepted, Refused
 from nodestate.model.text import excerpt, format_duration
-from nodestate.watch import record_key
+from nodestate.server.api.call import HttpCall, begin_read, index_line, read, text_reply
+from nodestate.server.api.endpoints.nodes import last_segment, load_node
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import DELETES, READS, WRITES, Route, read_of, write_of
+from nodestate.server.api.shapes import describe_update
+from nodestate.server.calls.agents import claimed_secret_digest
+from nodestate.server.calls.authorization import make_fresh
+from nodestate.server.calls.permissions import (
+    NODE_READ_OR_OWN_AGENT,
+    NODE_WRITE_OR_OWN_AGENT,
+)
+from nodestate.server.calls.problems import refused
 from nodestate.wire.nodes import ConditionSent, NodeUpdated
 from nodestate.wire.problems import Problem, ProblemError
 

@@ -12,39 +12,6 @@ from nodestate.acl.policies import (
     UNBLOCK_DEPLOYMENT,
     Capability,
 )
-from nodestate.api import views
-from nodestate.api.call import (
-    HttpCall,
-    begin_read,
-    filter_of,
-    index_line,
-    list_body,
-    read_list,
-    text_reply,
-)
-from nodestate.api.lists import encode_parts
-from nodestate.api.past import PastState
-from nodestate.api.records import by_creation, permit_change, read_record
-from nodestate.api.replies import JSON_TYPE, Reply
-from nodestate.api.route import (
-    NAMESPACES,
-    NEVER,
-    READS,
-    WRITES,
-    Operation,
-    Route,
-    list_of,
-    read_of,
-    write_of,
-)
-from nodestate.calls.permissions import (
-    DEPLOYMENT_CHANGE,
-    DEPLOYMENT_READ,
-    NAMESPACE_READ_JOB,
-    in_some_namespace,
-)
-from nodestate.calls.problems import refused
-from nodestate.calls.sizes import check_sizes
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.deployments import find_active
@@ -67,6 +34,38 @@ from nodestate.planning.deployments import (
     awaited_in_order,
     view_deployment,
 )
+from nodestate.server.api import views
+from nodestate.server.api.call import (
+    HttpCall,
+    begin_read,
+    filter_of,
+    index_line,
+    list_body,
+    read_list,
+    text_reply,
+)
+from nodestate.server.api.lists import encode_parts
+from nodestate.server.api.past import PastState
+from nodestate.server.api.records import by_creation, permit_change, read_record
+from nodestate.server.api.replies import JSON_TYPE, Reply
+from nodestate.server.api.route import (
+    NAMESPACES,
+    NEVER,
+    READS,
+    WRITES,
+    Operation,
+    Route,
+    list_of,
+    read_of,
+    write_of,
+)
+from nodestate.server.calls.permissions import (
+    DEPLOYMENT_CHANGE,
+    DEPLOYMENT_READ,
+    NAMESPACE_READ_JOB,
+    in_some_namespace,
+)
+from nodestate.server.calls.problems import refused
 from nodestate.wire.deployments import (
     DeploymentProgress,
     DeploymentSent,
@@ -77,6 +76,7 @@ from nodestate.wire.deployments import (
     PromotionSent,
 )
 from nodestate.wire.problems import Problem, ProblemError
+from nodestate.wire.sizes import check_sizes
 from nodestate.wire.work import AllocationStub
 
 DEPLOYMENT: Final = "deployment"

@@ -10,29 +10,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB
-from nodestate.api import call as api_call, request
-from nodestate.api.call import HttpCall, text_reply
-from nodestate.api.endpoints.nodes import strategy_of
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
-    INDEX,
-    READING,
-    READS,
-    WITH_BODY,
-    WRITES,
-    Operation,
-    Parameter,
-    Route,
-    flag,
-    read_of,
-    switch,
-)
-from nodestate.calls.audit import Audit
-from nodestate.calls.node_shapes import FilteredNode
-from nodestate.calls.options import Query
-from nodestate.calls.permissions import NODE_READ
-from nodestate.calls.problems import too_large
-from nodestate.calls.waiting import wait_until_fresh, wait_until_past
+from nodestate.changes.watch import WatchKey, record_key
 from nodestate.clock import in_slices, take_turn
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import (
@@ -44,6 +22,7 @@ from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, State
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.jobspec.drivers import driver_advice
 from nodestate.jobspec.features import DISK_MIGRATION, features_of
+from nodestate.languages.query.filters import Filter
 from nodestate.model.allocation import (
     MISSING_DRIVERS,
     Allocation,
@@ -55,6 +34,7 @@ from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.start_first import why_stateful
+from nodestate.model.steps import Steps, mapped
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
 from nodestate.planning.drains import GroupDrain, view_drain
 from nodestate.planning.gaps import Gap, Verdict
@@ -67,9 +47,29 @@ from nodestate.planning.preview import (
     preview_in_turns,
     private_copy,
 )
-from nodestate.planning.steps import Steps, mapped
-from nodestate.query.filters import Filter
-from nodestate.watch import WatchKey, record_key
+from nodestate.server.api import call as api_call, request
+from nodestate.server.api.call import HttpCall, text_reply
+from nodestate.server.api.endpoints.nodes import strategy_of
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
+    INDEX,
+    READING,
+    READS,
+    WITH_BODY,
+    WRITES,
+    Operation,
+    Parameter,
+    Route,
+    flag,
+    read_of,
+    switch,
+)
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.options import Query
+from nodestate.server.calls.permissions import NODE_READ
+from nodestate.server.calls.problems import too_large
+from nodestate.server.calls.waiting import wait_until_fresh, wait_until_past
+from nodestate.wire.node_shapes import FilteredNode
 from nodestate.wire.nodes import (
     DrainShown,
     DrainSpec,

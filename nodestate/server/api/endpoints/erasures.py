@@ -3,11 +3,16 @@
 import asyncio
 from typing import Final
 
-from nodestate.api import request
-from nodestate.api.call import HttpCall, index_line
-from nodestate.api.endpoints.metrics.handlers import metrics_of
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
+from nodestate.errors import RequestError
+from nodestate.fsm.erasures import last_erasure_index
+from nodestate.history.erasing import ERASED_GAUGE, FAILING_GAUGE
+from nodestate.model.command import EraseJob
+from nodestate.model.job import JobKey
+from nodestate.server.api import request
+from nodestate.server.api.call import HttpCall, index_line
+from nodestate.server.api.endpoints.metrics.handlers import metrics_of
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
     NAMESPACE,
     PRETTY,
     READS,
@@ -17,13 +22,8 @@ from nodestate.api.route import (
     indexless_read,
     write_of,
 )
-from nodestate.calls.permissions import MANAGEMENT
-from nodestate.calls.waiting import wait_until_linearizable
-from nodestate.errors import RequestError
-from nodestate.fsm.erasures import last_erasure_index
-from nodestate.history.erasing import ERASED_GAUGE, FAILING_GAUGE
-from nodestate.model.command import EraseJob
-from nodestate.model.job import JobKey
+from nodestate.server.calls.permissions import MANAGEMENT
+from nodestate.server.calls.waiting import wait_until_linearizable
 from nodestate.wire.history import ErasureProgress, ErasureSent
 
 JOB_ID_BYTES_MAX: Final = 4096

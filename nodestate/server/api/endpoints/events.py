@@ -7,11 +7,24 @@ import msgspec
 
 from nodestate.acl.namespace_ages import NamespaceAges, ages_for
 from nodestate.acl.permissions import Permissions
-from nodestate.api import request
-from nodestate.api.call import HttpCall, index_line
-from nodestate.api.event_lines import HEARTBEAT, Selection, error_line, gap_line, select
-from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
-from nodestate.api.route import (
+from nodestate.changes.event_buffer import Gap, Recorded
+from nodestate.changes.watch import Waiter, table_key
+from nodestate.clock import TIMER_GRAIN_S, Pace
+from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.acl import permit_of
+from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, ACL_TOKENS
+from nodestate.model.text import SHOWN_MAX
+from nodestate.server.api import request
+from nodestate.server.api.call import HttpCall, index_line
+from nodestate.server.api.event_lines import (
+    HEARTBEAT,
+    Selection,
+    error_line,
+    gap_line,
+    select,
+)
+from nodestate.server.api.replies import JSON_TYPE, EndlessReply, Reply
+from nodestate.server.api.route import (
     CONSISTENT,
     INDEX,
     NAMESPACES,
@@ -23,19 +36,16 @@ from nodestate.api.route import (
     integer,
     switch,
 )
-from nodestate.calls.authorization import authorize
-from nodestate.calls.caller import client_of
-from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.calls.permissions import EVENTS
-from nodestate.calls.problems import too_many
-from nodestate.calls.waiting import is_fresh, wait_until_fresh, wait_until_linearizable
-from nodestate.clock import TIMER_GRAIN_S, Pace
-from nodestate.errors import PermissionDeniedError, RequestError
-from nodestate.event_buffer import Gap, Recorded
-from nodestate.fsm.acl import permit_of
-from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, ACL_TOKENS
-from nodestate.model.text import SHOWN_MAX
-from nodestate.watch import Waiter, table_key
+from nodestate.server.calls.authorization import authorize
+from nodestate.server.calls.caller import client_of
+from nodestate.server.calls.options import ALL_NAMESPACES
+from nodestate.server.calls.permissions import EVENTS
+from nodestate.server.calls.problems import too_many
+from nodestate.server.calls.waiting import (
+    is_fresh,
+    wait_until_fresh,
+    wait_until_linearizable,
+)
 from nodestate.wire.events import EventsStreamed
 from nodestate.wire.problems import ProblemError
 from nodestate.wire.waits import WATCH_WAIT_S

@@ -9,13 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from nodestate.api.call import HttpCall, index_line
-from nodestate.api.replies import Reply
-from nodestate.api.route import BATCH_LIMIT, WRITES, Route, write_of
-from nodestate.calls.audit import Audit
-from nodestate.calls.caller import ask_leader
-from nodestate.calls.permissions import NODE_WRITE
-from nodestate.calls.problems import too_large, writing_batch
 from nodestate.clock import give_way, in_slices
 from nodestate.errors import (
     NoLeaderError,
@@ -27,8 +20,15 @@ from nodestate.model.decoding import list_at
 from nodestate.model.node import NodeKey
 from nodestate.model.node_id import ID_LENGTH
 from nodestate.model.outcome import ExternalAnswer, HearExternal
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered
 from nodestate.planning.drains import in_batches
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered
+from nodestate.server.api.call import HttpCall, index_line
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import BATCH_LIMIT, WRITES, Route, write_of
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.caller import ask_leader
+from nodestate.server.calls.permissions import NODE_WRITE
+from nodestate.server.calls.problems import too_large, writing_batch
 from nodestate.wire.nodes import ExternalHeard, ExternalHeartbeatsSent
 from nodestate.wire.problems import NO_LEADER
 

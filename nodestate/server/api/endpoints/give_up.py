@@ -7,18 +7,18 @@ alone. Giving the node up ends that wait, so its work is replaced. `ROUTES` is a
 
 from typing import Final
 
-from nodestate.api import request
-from nodestate.api.call import HttpCall, index_line, text_reply
-from nodestate.api.replies import Reply
-from nodestate.api.route import WRITES, Parameter, Route, write_of
-from nodestate.calls.permissions import NODE_WRITE
-from nodestate.calls.problems import writing_batch
 from nodestate.errors import RequestError
 from nodestate.model.command import EndDoubt
 from nodestate.model.node import NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.planning.drains import in_batches
+from nodestate.server.api import request
+from nodestate.server.api.call import HttpCall, index_line, text_reply
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import WRITES, Parameter, Route, write_of
+from nodestate.server.calls.permissions import NODE_WRITE
+from nodestate.server.calls.problems import writing_batch
 from nodestate.wire.nodes import GivenUp, GiveUpSent
 
 GIVEN_UP_PER_COMMAND_MAX: Final = 512

@@ -6,42 +6,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.api import request
-from nodestate.api.call import HttpCall, begin_read, next_page_line, read, read_headers
-from nodestate.api.endpoints.jobs.paths import key_of, take_namesake
-from nodestate.api.endpoints.jobs.reads import read_job
-from nodestate.api.past import (
-    TIME,
-    history_of,
-    open_history,
-    parse_number,
-    parse_time,
-    parse_when,
-    timeline_of,
-)
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
-    NAMESPACE,
-    NAMESPACES,
-    NEXT_TOKEN,
-    OF_READ,
-    PREFIX,
-    READING,
-    READS,
-    Operation,
-    Parameter,
-    Route,
-    integer,
-)
-from nodestate.api.views import VIEWS
-from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.calls.permissions import (
-    ANY_TOKEN,
-    DEPLOYMENT_READ,
-    NAMESPACE_READ_JOB,
-    NODE_READ,
-    Need,
-)
 from nodestate.errors import RequestError
 from nodestate.fsm.state import (
     ALLOCATIONS,
@@ -57,9 +21,51 @@ from nodestate.history.kinds import KINDS, LEADER, MEMBERS, RESTORE, TABLE_OF_WO
 from nodestate.history.reading import Sees, Subject, Wanted
 from nodestate.history.recorder import HISTORY_KEY
 from nodestate.history.restores import restores_beside
+from nodestate.languages.query.paging import parse_per_page
 from nodestate.model.node_id import node_key, record_id
 from nodestate.model.text import excerpt
-from nodestate.query.paging import parse_per_page
+from nodestate.server.api import request
+from nodestate.server.api.call import (
+    HttpCall,
+    begin_read,
+    next_page_line,
+    read,
+    read_headers,
+)
+from nodestate.server.api.endpoints.jobs.paths import key_of, take_namesake
+from nodestate.server.api.endpoints.jobs.reads import read_job
+from nodestate.server.api.past import (
+    TIME,
+    history_of,
+    open_history,
+    parse_number,
+    parse_time,
+    parse_when,
+    timeline_of,
+)
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
+    NAMESPACE,
+    NAMESPACES,
+    NEXT_TOKEN,
+    OF_READ,
+    PREFIX,
+    READING,
+    READS,
+    Operation,
+    Parameter,
+    Route,
+    integer,
+)
+from nodestate.server.api.views import VIEWS
+from nodestate.server.calls.options import ALL_NAMESPACES
+from nodestate.server.calls.permissions import (
+    ANY_TOKEN,
+    DEPLOYMENT_READ,
+    NAMESPACE_READ_JOB,
+    NODE_READ,
+    Need,
+)
 from nodestate.wire.history import HistoryDiff, HistoryPage
 
 PER_PAGE_DEFAULT: Final = 20

@@ -5,21 +5,6 @@ An agent that shuts down places a hold too, so its endpoint is also here.
 
 from typing import Final
 
-from nodestate.api.call import HttpCall, index_line
-from nodestate.api.endpoints.nodes import (
-    last_segment,
-    reason_for,
-    strategy_of,
-    unless_changed,
-    write_node,
-)
-from nodestate.api.replies import Reply
-from nodestate.api.request import read_cas
-from nodestate.api.route import DELETES, WRITES, Route, write_of
-from nodestate.api.shapes import encode
-from nodestate.calls.agents import claimed_secret_digest, masked_error
-from nodestate.calls.permissions import NODE_SECRET, NODE_WRITE
-from nodestate.calls.problems import refused
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import refuse_agent
@@ -41,6 +26,21 @@ from nodestate.planning.drains import view_drain
 from nodestate.planning.room import has_room
 from nodestate.planning.roster import Roster
 from nodestate.planning.views import JobViews
+from nodestate.server.api.call import HttpCall, index_line
+from nodestate.server.api.endpoints.nodes import (
+    last_segment,
+    reason_for,
+    strategy_of,
+    unless_changed,
+    write_node,
+)
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import read_cas
+from nodestate.server.api.route import DELETES, WRITES, Route, write_of
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.agents import claimed_secret_digest, masked_error
+from nodestate.server.calls.permissions import NODE_SECRET, NODE_WRITE
+from nodestate.server.calls.problems import refused
 from nodestate.wire.nodes import (
     DrainSpec,
     HoldSent,

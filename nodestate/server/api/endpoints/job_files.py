@@ -17,9 +17,10 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.api.call import HttpCall
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
+from nodestate.errors import RequestError, TooBusyError, system_reason
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
     NAMESPACE,
     PRETTY,
     WITH_BODY,
@@ -27,10 +28,9 @@ from nodestate.api.route import (
     Operation,
     Route,
 )
-from nodestate.calls.audit import Audit
-from nodestate.calls.caller import client_of
-from nodestate.calls.permissions import JOB_PARSE
-from nodestate.errors import RequestError, TooBusyError, system_reason
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.caller import client_of
+from nodestate.server.calls.permissions import JOB_PARSE
 from nodestate.wire.job_files import ParseSent
 
 WORKERS_MAX: Final = 2
@@ -136,7 +136,7 @@ class Parser:
         try:
             return subprocess.Popen(
                 # Import the server's own modules, and never those of the working directory.
-                [sys.executable, "-P", "-m", "nodestate.api.parse_worker"],
+                [sys.executable, "-P", "-m", "nodestate.server.api.parse_worker"],
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

@@ -9,7 +9,15 @@ from typing import Final
 
 import msgspec
 
-from nodestate.api.call import (
+from nodestate.changes.watch import table_key
+from nodestate.errors import RequestError
+from nodestate.fsm.join_tokens import NOT_FOUND
+from nodestate.fsm.state import State
+from nodestate.model.command import CreateJoinToken, DeleteJoinToken
+from nodestate.model.join_token import ID_BYTES, JoinToken, join_token_id
+from nodestate.model.node import ALL_POOLS, is_pool_name
+from nodestate.model.text import NANOSECONDS, Timestamp, parse_duration_ns
+from nodestate.server.api.call import (
     HttpCall,
     begin_read,
     check_enabled,
@@ -17,8 +25,8 @@ from nodestate.api.call import (
     read,
     written,
 )
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
     DELETES,
     NOTHING,
     PRETTY,
@@ -29,16 +37,8 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.calls.permissions import MANAGEMENT, OPEN
-from nodestate.calls.problems import refused
-from nodestate.errors import RequestError
-from nodestate.fsm.join_tokens import NOT_FOUND
-from nodestate.fsm.state import State
-from nodestate.model.command import CreateJoinToken, DeleteJoinToken
-from nodestate.model.join_token import ID_BYTES, JoinToken, join_token_id
-from nodestate.model.node import ALL_POOLS, is_pool_name
-from nodestate.model.text import NANOSECONDS, Timestamp, parse_duration_ns
-from nodestate.watch import table_key
+from nodestate.server.calls.permissions import MANAGEMENT, OPEN
+from nodestate.server.calls.problems import refused
 from nodestate.wire.join_tokens import AuthorityShown, JoinTokenSent, JoinTokenShown
 
 TTL_HOURS_MAX: Final = 365 * 24

@@ -7,29 +7,7 @@ from typing import Final
 
 from msgspec import UNSET
 
-from nodestate.api import views
-from nodestate.api.call import (
-    HttpCall,
-    begin_read,
-    list_by_name,
-    read,
-    text_reply,
-    written,
-)
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
-    DELETES,
-    NOTHING,
-    READS,
-    WRITES,
-    Route,
-    list_of,
-    read_of,
-    write_of,
-)
-from nodestate.api.shapes import encode
-from nodestate.calls.permissions import ANY_TOKEN, MANAGEMENT
-from nodestate.calls.sizes import META_BYTES_MAX
+from nodestate.changes.watch import record_key, table_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State
@@ -42,7 +20,29 @@ from nodestate.model.namespace import (
 )
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt, fault_list
 from nodestate.model.versions import NAMESPACES_VERSION
-from nodestate.watch import record_key, table_key
+from nodestate.server.api import views
+from nodestate.server.api.call import (
+    HttpCall,
+    begin_read,
+    list_by_name,
+    read,
+    text_reply,
+    written,
+)
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
+    DELETES,
+    NOTHING,
+    READS,
+    WRITES,
+    Route,
+    list_of,
+    read_of,
+    write_of,
+)
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.permissions import ANY_TOKEN, MANAGEMENT
+from nodestate.wire.sizes import META_BYTES_MAX
 from nodestate.wire.work import CapabilitiesSent, NamespaceSent
 
 NAMESPACE_NOT_FOUND: Final = "Namespace not found"

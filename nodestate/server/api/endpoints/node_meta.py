@@ -8,19 +8,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.api.call import HttpCall, index_line
-from nodestate.api.endpoints.agent_proxy.handlers import (
-    NODE_ID,
-    ask_agent,
-    named_node,
-    of_agent,
-)
-from nodestate.api.endpoints.nodes import conflict, reason_for, unless_changed
-from nodestate.api.replies import Reply
-from nodestate.api.request import read_cas
-from nodestate.api.route import INDEX, READS, REPLAYED, WRITES, Route
-from nodestate.calls.permissions import NODE_READ, NODE_WRITE
-from nodestate.calls.sizes import check_sizes
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.model.command import ApplyNodeMeta
@@ -32,8 +19,21 @@ from nodestate.model.node_meta import (
     why_bad_keys,
 )
 from nodestate.model.text import excerpt
+from nodestate.server.api.call import HttpCall, index_line
+from nodestate.server.api.endpoints.agent_proxy.handlers import (
+    NODE_ID,
+    ask_agent,
+    named_node,
+    of_agent,
+)
+from nodestate.server.api.endpoints.nodes import conflict, reason_for, unless_changed
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import read_cas
+from nodestate.server.api.route import INDEX, READS, REPLAYED, WRITES, Route
+from nodestate.server.calls.permissions import NODE_READ, NODE_WRITE
 from nodestate.wire.agent_proxy import MetadataSent, NodeMetadata
 from nodestate.wire.problems import ProblemError
+from nodestate.wire.sizes import check_sizes
 
 CHANGES_MAX: Final = 2 * METADATA_KEYS_MAX
 """The maximum number of keys in one request: enough to remove all keys of a node, and to set as

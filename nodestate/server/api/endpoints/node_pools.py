@@ -9,44 +9,7 @@ from functools import partial
 from typing import Final
 
 from nodestate.acl.policies import POOL_DELETE, POOL_READ, POOL_WRITE, Capability
-from nodestate.api import views
-from nodestate.api.call import (
-    NAME_CHARACTERS_MAX,
-    HttpCall,
-    begin_read,
-    filter_of,
-    list_by_name,
-    read,
-    text_reply,
-    written,
-)
-from nodestate.api.endpoints.jobs.reads import list_jobs, load_jobs
-from nodestate.api.endpoints.nodes import list_nodes, list_of_nodes, load_nodes
-from nodestate.api.past import PastState
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
-    DELETES,
-    NAMESPACES,
-    NOTHING,
-    READS,
-    WITH_META,
-    WRITES,
-    Route,
-    list_of,
-    read_of,
-    write_of,
-)
-from nodestate.api.shapes import describe_pool, encode
-from nodestate.calls.authorization import authorize_if
-from nodestate.calls.node_shapes import FilteredNode
-from nodestate.calls.permissions import (
-    ANY_TOKEN,
-    NAMESPACE_READ_JOB,
-    NODE_POOL_DELETE,
-    NODE_POOL_WRITE,
-    NODE_READ,
-)
-from nodestate.calls.sizes import META_BYTES_MAX
+from nodestate.changes.watch import record_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import NODE_POOLS, State
 from nodestate.model.command import DeleteNodePools, UpsertNodePools
@@ -58,9 +21,46 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import NODE_POOL_NOT_FOUND
 from nodestate.model.text import excerpt
-from nodestate.watch import record_key
+from nodestate.server.api import views
+from nodestate.server.api.call import (
+    NAME_CHARACTERS_MAX,
+    HttpCall,
+    begin_read,
+    filter_of,
+    list_by_name,
+    read,
+    text_reply,
+    written,
+)
+from nodestate.server.api.endpoints.jobs.reads import list_jobs, load_jobs
+from nodestate.server.api.endpoints.nodes import list_nodes, list_of_nodes, load_nodes
+from nodestate.server.api.past import PastState
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
+    DELETES,
+    NAMESPACES,
+    NOTHING,
+    READS,
+    WITH_META,
+    WRITES,
+    Route,
+    list_of,
+    read_of,
+    write_of,
+)
+from nodestate.server.api.shapes import describe_pool, encode
+from nodestate.server.calls.authorization import authorize_if
+from nodestate.server.calls.permissions import (
+    ANY_TOKEN,
+    NAMESPACE_READ_JOB,
+    NODE_POOL_DELETE,
+    NODE_POOL_WRITE,
+    NODE_READ,
+)
+from nodestate.wire.node_shapes import FilteredNode
 from nodestate.wire.nodes import PoolSchedulerSent, PoolSent, PoolShown
 from nodestate.wire.problems import Problem, ProblemError
+from nodestate.wire.sizes import META_BYTES_MAX
 from nodestate.wire.work import JobStub
 
 OTHER_POOL: Final = "Node pool name does not match request path"

@@ -7,52 +7,11 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
-from nodestate.api import request, views
-from nodestate.api.call import (
-    HttpCall,
-    begin_read,
-    filter_of,
-    index_line,
-    read,
-    read_headers,
-    read_list,
-    select_page,
-    text_reply,
-)
-from nodestate.api.cursors import CURSOR, PARTIAL, read_since
-from nodestate.api.endpoints import give_up
-from nodestate.api.fields import FIELDS, NodeFields
-from nodestate.api.lists import RecordCache, Selection
-from nodestate.api.past import PastState
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
-    NO_BOOL,
-    READS,
-    WRITES,
-    Operation,
-    Parameter,
-    Route,
-    flag,
-    integer,
-    list_of,
-    read_of,
-    write_of,
-)
-from nodestate.api.shapes import describe_update, encode, encode_node, encode_stub
-from nodestate.api.view import View
-from nodestate.calls.agents import FORCED_DEADLINE_NS
-from nodestate.calls.node_shapes import FilteredNode
-from nodestate.calls.nodes import evaluate, purge
-from nodestate.calls.permissions import (
-    NODE_READ,
-    NODE_READ_OR_AGENT,
-    NODE_WRITE,
-    NODE_WRITE_OR_OWN_AGENT,
-)
-from nodestate.calls.sizes import META_BYTES_MAX
+from nodestate.changes.watch import record_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.drains import inherits_start_first
 from nodestate.fsm.state import NODES, State
+from nodestate.languages.query.paging import parse_token
 from nodestate.model.command import (
     AGENT_PREFIX,
     ReleaseHold,
@@ -65,8 +24,53 @@ from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node, Node
 from nodestate.model.node_id import node_key, node_key_prefix
 from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND
 from nodestate.model.text import SHOWN_MAX, quoted
-from nodestate.query.paging import parse_token
-from nodestate.watch import record_key
+from nodestate.server.api import request, views
+from nodestate.server.api.call import (
+    HttpCall,
+    begin_read,
+    filter_of,
+    index_line,
+    read,
+    read_headers,
+    read_list,
+    select_page,
+    text_reply,
+)
+from nodestate.server.api.cursors import CURSOR, PARTIAL, read_since
+from nodestate.server.api.endpoints import give_up
+from nodestate.server.api.fields import FIELDS, NodeFields
+from nodestate.server.api.lists import RecordCache, Selection
+from nodestate.server.api.past import PastState
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
+    NO_BOOL,
+    READS,
+    WRITES,
+    Operation,
+    Parameter,
+    Route,
+    flag,
+    integer,
+    list_of,
+    read_of,
+    write_of,
+)
+from nodestate.server.api.shapes import (
+    describe_update,
+    encode,
+    encode_node,
+    encode_stub,
+)
+from nodestate.server.api.view import View
+from nodestate.server.calls.agents import FORCED_DEADLINE_NS
+from nodestate.server.calls.nodes import evaluate, purge
+from nodestate.server.calls.permissions import (
+    NODE_READ,
+    NODE_READ_OR_AGENT,
+    NODE_WRITE,
+    NODE_WRITE_OR_OWN_AGENT,
+)
+from nodestate.wire.node_shapes import FilteredNode
 from nodestate.wire.nodes import (
     APPLIED_KEYS,
     REASON_CHARACTERS_MAX,
@@ -80,6 +84,7 @@ from nodestate.wire.nodes import (
     PurgeSent,
 )
 from nodestate.wire.problems import ProblemError
+from nodestate.wire.sizes import META_BYTES_MAX
 
 INVALID_FIELDS: Final = f"Failed to parse node list fields: {NO_BOOL}"
 INVALID_ENABLE: Final = "invalid enable value"

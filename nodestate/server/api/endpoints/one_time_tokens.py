@@ -10,15 +10,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.acl.rules import TokenAnswer, token_answer
-from nodestate.api.call import HttpCall, check_enabled, index_line
-from nodestate.api.replies import Reply
-from nodestate.api.route import WRITES, Route, write_of
-from nodestate.calls.permissions import ANY_TOKEN, OPEN
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.model.acl import OneTimeToken, secret_digest
 from nodestate.model.command import CreateOneTimeToken, UseOneTimeToken
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, Timestamp
+from nodestate.server.api.call import HttpCall, check_enabled, index_line
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import WRITES, Route, write_of
+from nodestate.server.calls.permissions import ANY_TOKEN, OPEN
 from nodestate.wire.acl import ExchangeSent, OneTimeTokenAnswer, OneTimeTokenShown
 
 ONE_TIME_TTL_S: Final = 600

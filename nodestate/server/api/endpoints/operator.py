@@ -11,38 +11,6 @@ from typing import Final, Literal, TypeVar
 import msgspec
 from msgspec.structs import asdict, replace
 
-from nodestate.api.call import HttpBackend, HttpCall, index_line, no_effect
-from nodestate.api.endpoints.status import (
-    ALIVE,
-    FAILED,
-    RAFT_PROTOCOL,
-    LeaderReport,
-    ask_health,
-    member_name,
-)
-from nodestate.api.replies import Body, Reply
-from nodestate.api.request import read_cas
-from nodestate.api.route import (
-    DELETES,
-    NOTHING,
-    OF_WRITE,
-    PROPOSING,
-    PUTS,
-    READING,
-    READS,
-    WITH_BODY,
-    WRITES,
-    WRITING,
-    Operation,
-    Parameter,
-    Route,
-    indexless_read,
-    integer,
-)
-from nodestate.calls.caller import ask_leader
-from nodestate.calls.options import Query
-from nodestate.calls.permissions import MANAGEMENT, OPERATOR_READ, OPERATOR_WRITE
-from nodestate.calls.waiting import wait_until_fresh, wait_until_linearizable
 from nodestate.config.settings import SETTINGS, ServerConfig, allowed, split_address
 from nodestate.errors import (
     NodestateError,
@@ -70,6 +38,38 @@ from nodestate.model.text import (
     format_duration,
     parse_duration_ns,
 )
+from nodestate.server.api.call import HttpBackend, HttpCall, index_line, no_effect
+from nodestate.server.api.endpoints.status import (
+    ALIVE,
+    FAILED,
+    RAFT_PROTOCOL,
+    LeaderReport,
+    ask_health,
+    member_name,
+)
+from nodestate.server.api.replies import Body, Reply
+from nodestate.server.api.request import read_cas
+from nodestate.server.api.route import (
+    DELETES,
+    NOTHING,
+    OF_WRITE,
+    PROPOSING,
+    PUTS,
+    READING,
+    READS,
+    WITH_BODY,
+    WRITES,
+    WRITING,
+    Operation,
+    Parameter,
+    Route,
+    indexless_read,
+    integer,
+)
+from nodestate.server.calls.caller import ask_leader
+from nodestate.server.calls.options import Query
+from nodestate.server.calls.permissions import MANAGEMENT, OPERATOR_READ, OPERATOR_WRITE
+from nodestate.server.calls.waiting import wait_until_fresh, wait_until_linearizable
 from nodestate.wire import ABSENT
 from nodestate.wire.operator import (
     AutopilotConfiguration,

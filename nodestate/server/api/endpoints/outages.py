@@ -6,14 +6,6 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from nodestate.api.call import HttpCall, filter_of
-from nodestate.api.lists import THREAD_PARTS_MIN
-from nodestate.api.past import TIME, open_history, parse_time
-from nodestate.api.replies import Reply
-from nodestate.api.route import BLOCKING, READING, READS, Operation, Parameter, Route
-from nodestate.api.shapes import encode
-from nodestate.calls.node_shapes import FilteredNode
-from nodestate.calls.permissions import NODE_READ
 from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.history.outages import OutageSearch
@@ -21,13 +13,28 @@ from nodestate.history.reading import AHEAD_NS_MAX
 from nodestate.history.uptime import summarize
 from nodestate.model.node import NodeKey, Record
 from nodestate.model.node_id import node_key
-from nodestate.planning.steps import STEP_RECORDS, Steps
+from nodestate.model.steps import STEP_RECORDS, Steps
+from nodestate.server.api.call import HttpCall, filter_of
+from nodestate.server.api.lists import THREAD_PARTS_MIN
+from nodestate.server.api.past import TIME, open_history, parse_time
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
+    BLOCKING,
+    READING,
+    READS,
+    Operation,
+    Parameter,
+    Route,
+)
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.permissions import NODE_READ
 from nodestate.wire.history import (
     OUTAGE_NODE_IDS_MAX,
     OUTAGE_WINDOW_NS_DEFAULT,
     OutageList,
     OutageSummary,
 )
+from nodestate.wire.node_shapes import FilteredNode
 
 
 async def list_outages(call: HttpCall, *, is_summary: bool = False) -> Reply:

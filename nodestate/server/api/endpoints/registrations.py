@@ -4,25 +4,24 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.api.call import HttpCall, index_line, no_effect
-from nodestate.api.endpoints.nodes import changed_node_reply, unless_changed
-from nodestate.api.problems import EMPTY_BODY
-from nodestate.api.replies import Reply
-from nodestate.api.request import read_cas
-from nodestate.api.request_check import check_keys
-from nodestate.api.route import BATCH_LIMIT, WRITES, Route, write_of
-from nodestate.api.warnings import WARNINGS_MAX
-from nodestate.calls import agents as agent_calls
-from nodestate.calls.audit import Audit
-from nodestate.calls.permissions import NODE_SECRET
-from nodestate.calls.problems import problem_of, too_large
-from nodestate.calls.sent_nodes import hint_for, read_node, unused_node_keys
 from nodestate.clock import Pace
 from nodestate.errors import RequestError
 from nodestate.model.decoding import list_at, to_struct, value_at
 from nodestate.model.node import NodeResources
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_CHANGED
+from nodestate.server.api.call import HttpCall, index_line, no_effect
+from nodestate.server.api.endpoints.nodes import changed_node_reply, unless_changed
+from nodestate.server.api.problems import EMPTY_BODY
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import read_cas
+from nodestate.server.api.request_check import check_keys
+from nodestate.server.api.route import BATCH_LIMIT, WRITES, Route, write_of
+from nodestate.server.api.warnings import WARNINGS_MAX
+from nodestate.server.calls import agents as agent_calls
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.permissions import NODE_SECRET
+from nodestate.server.calls.problems import problem_of, too_large
 from nodestate.wire.nodes import (
     NodeRegistered,
     NodeSent,
@@ -31,6 +30,7 @@ from nodestate.wire.nodes import (
     RegistrationSent,
 )
 from nodestate.wire.problems import SHORTEST_BODIES, ProblemError
+from nodestate.wire.sent_nodes import hint_for, read_node, unused_node_keys
 
 _INCOMPLETE: Final = " for client registration"
 """The end of Nomad's texts for a missing part of a node."""

@@ -7,8 +7,24 @@ from nodestate.acl.policies import (
     READ_JOB,
     READ_SCALING_POLICY,
 )
-from nodestate.api import request, views
-from nodestate.api.call import (
+from nodestate.changes.watch import table_key
+from nodestate.errors import RequestError
+from nodestate.fsm.availability import first_verdict, is_canary
+from nodestate.fsm.keys import job_allocations_key, job_key
+from nodestate.fsm.state import ALLOCATIONS, JOBS, SCALING_POLICIES, State
+from nodestate.jobspec.submission import warnings_text
+from nodestate.languages.query.paging import parse_record_token
+from nodestate.model.allocation import RUNNING, Allocation
+from nodestate.model.command import ScaleJob
+from nodestate.model.decoding import misfit_text
+from nodestate.model.deployment import ScalingHistory
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.job import Job, Scaling
+from nodestate.model.node_id import record_id, record_id_prefix
+from nodestate.model.outcome import JOB_NOT_FOUND
+from nodestate.model.text import excerpt
+from nodestate.server.api import request, views
+from nodestate.server.api.call import (
     HttpCall,
     begin_read,
     filter_of,
@@ -18,11 +34,11 @@ from nodestate.api.call import (
     select_page,
     text_reply,
 )
-from nodestate.api.endpoints.jobs.paths import key_of, take_namesake
-from nodestate.api.endpoints.jobs.reads import read_job
-from nodestate.api.endpoints.jobs.writes import check_open
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
+from nodestate.server.api.endpoints.jobs.paths import key_of, take_namesake
+from nodestate.server.api.endpoints.jobs.reads import read_job
+from nodestate.server.api.endpoints.jobs.writes import check_open
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
     NAMESPACE,
     NAMESPACES,
     READS,
@@ -33,10 +49,10 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.api.shapes import describe_job_write, encode
-from nodestate.calls.authorization import authorize_if
-from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.calls.permissions import (
+from nodestate.server.api.shapes import describe_job_write, encode
+from nodestate.server.calls.authorization import authorize_if
+from nodestate.server.calls.options import ALL_NAMESPACES
+from nodestate.server.calls.permissions import (
     JOB_SCALE,
     JOB_SCALE_STATUS,
     NAMESPACE_READ_JOB,
@@ -44,29 +60,13 @@ from nodestate.calls.permissions import (
     SCALING_POLICY_READ,
     sees_policies,
 )
-from nodestate.calls.sizes import META_BYTES_MAX
-from nodestate.errors import RequestError
-from nodestate.fsm.availability import first_verdict, is_canary
-from nodestate.fsm.keys import job_allocations_key, job_key
-from nodestate.fsm.state import ALLOCATIONS, JOBS, SCALING_POLICIES, State
-from nodestate.jobspec.submission import warnings_text
-from nodestate.model.allocation import RUNNING, Allocation
-from nodestate.model.command import ScaleJob
-from nodestate.model.decoding import misfit_text
-from nodestate.model.deployment import ScalingHistory
-from nodestate.model.encoding import MSGPACK
-from nodestate.model.job import Job, Scaling
-from nodestate.model.node_id import record_id, record_id_prefix
-from nodestate.model.outcome import JOB_NOT_FOUND
-from nodestate.model.text import excerpt
-from nodestate.query.paging import parse_record_token
-from nodestate.watch import table_key
 from nodestate.wire.deployments import (
     GroupScale,
     ScaleSent,
     ScaleStatus,
     ScalingPolicyStub,
 )
+from nodestate.wire.sizes import META_BYTES_MAX
 from nodestate.wire.work import JobWritten
 
 POLICY: Final = "scaling policy"

@@ -8,11 +8,16 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from nodestate.acl.permissions import Permissions
-from nodestate.api import call as api_call, request
-from nodestate.api.call import HttpCall, index_line
-from nodestate.api.lists import Selection, slices
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
+from nodestate.clock import Pace
+from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.state import State
+from nodestate.model.job import Job, Task
+from nodestate.model.text import NANOSECONDS, SHOWN_MAX, quoted
+from nodestate.server.api import call as api_call, request
+from nodestate.server.api.call import HttpCall, index_line
+from nodestate.server.api.lists import Selection, slices
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
     NAMESPACES,
     OF_READ,
     READING,
@@ -21,17 +26,12 @@ from nodestate.api.route import (
     Operation,
     Route,
 )
-from nodestate.api.view import Search, View
-from nodestate.api.views import JOBS, SCALING_POLICIES, VIEWS, may_read_jobs
-from nodestate.calls.audit import Audit
-from nodestate.calls.options import ALL_NAMESPACES, ReadOptions
-from nodestate.calls.permissions import SEARCH
-from nodestate.calls.waiting import wait_until_fresh
-from nodestate.clock import Pace
-from nodestate.errors import PermissionDeniedError, RequestError
-from nodestate.fsm.state import State
-from nodestate.model.job import Job, Task
-from nodestate.model.text import NANOSECONDS, SHOWN_MAX, quoted
+from nodestate.server.api.view import Search, View
+from nodestate.server.api.views import JOBS, SCALING_POLICIES, VIEWS, may_read_jobs
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.options import ALL_NAMESPACES, ReadOptions
+from nodestate.server.calls.permissions import SEARCH
+from nodestate.server.calls.waiting import wait_until_fresh
 from nodestate.wire.operator import (
     FuzzyAnswer,
     FuzzySent,

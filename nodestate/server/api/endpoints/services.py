@@ -10,8 +10,21 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.acl.tasks import claims_of
-from nodestate.api import request
-from nodestate.api.call import (
+from nodestate.errors import RequestError
+from nodestate.fsm.keys import (
+    allocation_services_key,
+    job_services_key,
+    namespace_services_key,
+)
+from nodestate.fsm.state import SERVICES, State
+from nodestate.languages.query.filters import records_per_step
+from nodestate.languages.query.paging import parse_per_page
+from nodestate.model.command import DeleteService
+from nodestate.model.decoding import list_at
+from nodestate.model.job import JobKey
+from nodestate.model.service import ServiceInstance
+from nodestate.server.api import request
+from nodestate.server.api.call import (
     HttpCall,
     begin_read,
     contact_lines,
@@ -23,11 +36,11 @@ from nodestate.api.call import (
     shared_list,
     written,
 )
-from nodestate.api.lists import encode_parts, short_rows_max
-from nodestate.api.problems import wrong_method
-from nodestate.api.records import visible
-from nodestate.api.replies import JSON_TYPE, Body, Reply
-from nodestate.api.route import (
+from nodestate.server.api.lists import encode_parts, short_rows_max
+from nodestate.server.api.problems import wrong_method
+from nodestate.server.api.records import visible
+from nodestate.server.api.replies import JSON_TYPE, Body, Reply
+from nodestate.server.api.route import (
     DELETES,
     FILTER,
     LISTING,
@@ -48,12 +61,12 @@ from nodestate.api.route import (
     switch,
     write_of,
 )
-from nodestate.api.shapes import encode
-from nodestate.calls import lookups, services as registry
-from nodestate.calls.audit import Audit
-from nodestate.calls.changes import Interest
-from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.calls.permissions import (
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls import lookups, services as registry
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.changes import Interest
+from nodestate.server.calls.options import ALL_NAMESPACES
+from nodestate.server.calls.permissions import (
     ALLOCATION_READ,
     NAMESPACE_READ_JOB,
     NODE_SECRET,
@@ -62,21 +75,8 @@ from nodestate.calls.permissions import (
     SERVICE_LIST,
     SERVICE_READ,
 )
-from nodestate.calls.problems import too_large
-from nodestate.calls.waiting import wait_for_news
-from nodestate.errors import RequestError
-from nodestate.fsm.keys import (
-    allocation_services_key,
-    job_services_key,
-    namespace_services_key,
-)
-from nodestate.fsm.state import SERVICES, State
-from nodestate.model.command import DeleteService
-from nodestate.model.decoding import list_at
-from nodestate.model.job import JobKey
-from nodestate.model.service import ServiceInstance
-from nodestate.query.filters import records_per_step
-from nodestate.query.paging import parse_per_page
+from nodestate.server.calls.problems import too_large
+from nodestate.server.calls.waiting import wait_for_news
 from nodestate.wire.problems import ProblemError
 from nodestate.wire.services import (
     NAMES_MAX,

@@ -10,42 +10,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from nodestate.api import call as api_call, request
-from nodestate.api.call import HttpBackend, HttpCall, index_line
-from nodestate.api.replies import (
-    BYTES_TYPE,
-    NO_STORE,
-    WRITE_SLICE_BYTES,
-    Body,
-    Reply,
-    StreamReply,
-)
-from nodestate.api.route import (
-    FILE,
-    INDEX,
-    NOTHING,
-    OF_READ,
-    PROPOSING,
-    READING,
-    READS,
-    WITH_BODY,
-    WRITES,
-    WRITING,
-    Header,
-    Operation,
-    Parameter,
-    Route,
-    indexless_read,
-    integer,
-    switch,
-)
-from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import make_current
-from nodestate.calls.keyring import Cipher, ciphers_in
-from nodestate.calls.permissions import MANAGEMENT, OPERATOR_SNAPSHOT_SAVE
-from nodestate.calls.problems import refused
-from nodestate.calls.sealed_keys import save_with_keys
-from nodestate.calls.waiting import wait_until_linearizable, wait_until_recovered
 from nodestate.errors import (
     NodestateError,
     OutcomeUnknownError,
@@ -71,6 +35,42 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Refused
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
+from nodestate.replication.keyring import Cipher, ciphers_in
+from nodestate.replication.sealed_keys import save_with_keys
+from nodestate.server.api import call as api_call, request
+from nodestate.server.api.call import HttpBackend, HttpCall, index_line
+from nodestate.server.api.replies import (
+    BYTES_TYPE,
+    NO_STORE,
+    WRITE_SLICE_BYTES,
+    Body,
+    Reply,
+    StreamReply,
+)
+from nodestate.server.api.route import (
+    FILE,
+    INDEX,
+    NOTHING,
+    OF_READ,
+    PROPOSING,
+    READING,
+    READS,
+    WITH_BODY,
+    WRITES,
+    WRITING,
+    Header,
+    Operation,
+    Parameter,
+    Route,
+    indexless_read,
+    integer,
+    switch,
+)
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.authorization import make_current
+from nodestate.server.calls.permissions import MANAGEMENT, OPERATOR_SNAPSHOT_SAVE
+from nodestate.server.calls.problems import refused
+from nodestate.server.calls.waiting import wait_until_linearizable, wait_until_recovered
 from nodestate.storage.snapshot_format import KeyInserter
 from nodestate.wire.operator import NOT_CONSENTED
 from nodestate.wire.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError

@@ -11,13 +11,31 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nodestate import __version__
-from nodestate.api import request
-from nodestate.api.call import HttpBackend, HttpCall
-from nodestate.api.endpoints.agent_proxy.handlers import SHOWN_MAX, stream_agent_log
-from nodestate.api.problems import INVALID_METHOD
-from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
-from nodestate.api.request import check_region, read_flag
-from nodestate.api.route import (
+from nodestate.changes.watch import table_key
+from nodestate.config.settings import LOG_LEVELS, split_address
+from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.state import ACL_TOKENS
+from nodestate.interfaces import (
+    UNKNOWN_RELEASE,
+    LeadershipStatus,
+    MemberHealth,
+    Role,
+    ServerAddress,
+)
+from nodestate.model.node import Record
+from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
+from nodestate.model.text import NANOSECONDS, format_duration
+from nodestate.model.versions import LATEST_VERSION
+from nodestate.server.api import request
+from nodestate.server.api.call import HttpBackend, HttpCall
+from nodestate.server.api.endpoints.agent_proxy.handlers import (
+    SHOWN_MAX,
+    stream_agent_log,
+)
+from nodestate.server.api.problems import INVALID_METHOD
+from nodestate.server.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
+from nodestate.server.api.request import check_region, read_flag
+from nodestate.server.api.route import (
     NOTHING,
     PRETTY,
     READING,
@@ -33,27 +51,12 @@ from nodestate.api.route import (
     indexless_read,
     unsupported,
 )
-from nodestate.api.shapes import encode
-from nodestate.calls.caller import ask_leader
-from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
-from nodestate.calls.problems import too_many
-from nodestate.calls.waiting import is_fresh
-from nodestate.config.settings import LOG_LEVELS, split_address
-from nodestate.errors import PermissionDeniedError, RequestError
-from nodestate.fsm.state import ACL_TOKENS
-from nodestate.interfaces import (
-    UNKNOWN_RELEASE,
-    LeadershipStatus,
-    MemberHealth,
-    Role,
-    ServerAddress,
-)
-from nodestate.logs import LISTENERS_MAX, Listener
-from nodestate.model.node import Record
-from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
-from nodestate.model.text import NANOSECONDS, format_duration
-from nodestate.model.versions import LATEST_VERSION
-from nodestate.watch import table_key
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.caller import ask_leader
+from nodestate.server.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
+from nodestate.server.calls.problems import too_many
+from nodestate.server.calls.waiting import is_fresh
+from nodestate.system.logs import LISTENERS_MAX, Listener
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 from nodestate.wire.problems import Problem, ProblemError
 

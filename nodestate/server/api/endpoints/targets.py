@@ -5,18 +5,18 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from nodestate.api import views
-from nodestate.api.call import HttpCall, begin_read, filter_of, read_list
-from nodestate.api.lists import Selection
-from nodestate.api.replies import Reply
-from nodestate.api.route import FILTER, READS, Parameter, Route, integer, read_of
-from nodestate.api.shapes import encode
-from nodestate.calls.node_shapes import FilteredNode
-from nodestate.calls.permissions import NODE_READ
 from nodestate.errors import RequestError
+from nodestate.languages.query.filters import records_per_step
 from nodestate.model.node import PORT_MAX, Node
 from nodestate.model.text import excerpt, short_digest
-from nodestate.query.filters import records_per_step
+from nodestate.server.api import views
+from nodestate.server.api.call import HttpCall, begin_read, filter_of, read_list
+from nodestate.server.api.lists import Selection
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import FILTER, READS, Parameter, Route, integer, read_of
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.permissions import NODE_READ
+from nodestate.wire.node_shapes import FilteredNode
 from nodestate.wire.targets import TargetGroup
 
 _NOT_IN_LABEL_NAMES: Final = re.compile(r"[^a-zA-Z0-9_]")

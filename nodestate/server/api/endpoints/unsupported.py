@@ -5,10 +5,11 @@ Lists of such things are empty rather than an error, so that Nomad's tools work.
 
 from typing import Final
 
-from nodestate.api import call as api_call
-from nodestate.api.call import HttpCall
-from nodestate.api.replies import Body, Reply
-from nodestate.api.route import (
+from nodestate.changes.watch import table_key
+from nodestate.server.api import call as api_call
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.replies import Body, Reply
+from nodestate.server.api.route import (
     NO_CONTENT,
     READS,
     WRITES,
@@ -17,14 +18,13 @@ from nodestate.api.route import (
     read_of,
     unsupported,
 )
-from nodestate.calls.permissions import (
+from nodestate.server.calls.permissions import (
     ANY_TOKEN,
     MANAGEMENT,
     NAMESPACE_READ_JOB,
     OPEN,
 )
-from nodestate.calls.waiting import wait_until_fresh, wait_until_past
-from nodestate.watch import table_key
+from nodestate.server.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.wire.problems import Problem, ProblemError
 
 INDEX: Final = 1

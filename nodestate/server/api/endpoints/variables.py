@@ -15,45 +15,7 @@ from nodestate.acl.policies import (
     VARIABLE_WRITE,
     Capability,
 )
-from nodestate.api import locks, request, views
-from nodestate.api.call import (
-    HttpCall,
-    begin_read,
-    filter_of,
-    index_line,
-    read,
-    read_list,
-    read_news,
-    select_page,
-    text_reply,
-)
-from nodestate.api.replies import NO_STORE, Body, Reply
-from nodestate.api.route import (
-    DELETES,
-    NAMESPACE,
-    NAMESPACES,
-    NO_CONTENT,
-    READS,
-    WRITES,
-    Parameter,
-    Route,
-    integer,
-    list_of,
-    read_of,
-    switch,
-    write_of,
-)
-from nodestate.calls import variables
-from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import authorize_if, make_fresh
-from nodestate.calls.keyring import ALGORITHM, Cipher
-from nodestate.calls.permissions import (
-    ANY_TOKEN,
-    MANAGEMENT,
-    check_variable,
-    of_some_variable,
-)
-from nodestate.calls.waiting import wait_for_news, wait_until_fresh
+from nodestate.changes.watch import table_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.locks import held_lease
 from nodestate.fsm.state import State
@@ -76,7 +38,45 @@ from nodestate.model.variable import (
     Variable,
     VariableKey,
 )
-from nodestate.watch import table_key
+from nodestate.replication.keyring import ALGORITHM, Cipher
+from nodestate.server.api import locks, request, views
+from nodestate.server.api.call import (
+    HttpCall,
+    begin_read,
+    filter_of,
+    index_line,
+    read,
+    read_list,
+    read_news,
+    select_page,
+    text_reply,
+)
+from nodestate.server.api.replies import NO_STORE, Body, Reply
+from nodestate.server.api.route import (
+    DELETES,
+    NAMESPACE,
+    NAMESPACES,
+    NO_CONTENT,
+    READS,
+    WRITES,
+    Parameter,
+    Route,
+    integer,
+    list_of,
+    read_of,
+    switch,
+    write_of,
+)
+from nodestate.server.calls import variables
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.authorization import authorize_if, make_fresh
+from nodestate.server.calls.permissions import (
+    ANY_TOKEN,
+    MANAGEMENT,
+    check_variable,
+    of_some_variable,
+)
+from nodestate.server.calls.waiting import wait_for_news, wait_until_fresh
 from nodestate.wire.problems import Problem, ProblemError
 from nodestate.wire.variables import (
     LockSent,

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, Protocol
 
-from nodestate.api.overload.absence import YOUNG_S
-from nodestate.api.overload.queues import FairQueue
-from nodestate.calls.handshakes import HANDSHAKES_PER_ITERATION_MAX
 from nodestate.clock import Clock
+from nodestate.server.api.overload.absence import YOUNG_S
+from nodestate.server.api.overload.queues import FairQueue
+from nodestate.server.calls.handshakes import HANDSHAKES_PER_ITERATION_MAX
 
 SET_UP_PER_ITERATION_MAX: Final = 32
 SET_UP_PER_BUSY_ITERATION_MAX: Final = 2

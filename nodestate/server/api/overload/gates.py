@@ -15,10 +15,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from nodestate.api.overload.queues import NEWEST_FIRST_S, FairQueue
-from nodestate.calls.caller import Backend, Caller, caller_of
 from nodestate.clock import TIMER_GRAIN_S, Timer
 from nodestate.errors import NoLeaderError, TooBusyError
+from nodestate.server.api.overload.queues import NEWEST_FIRST_S, FairQueue
+from nodestate.server.calls.caller import Backend, Caller, caller_of
 from nodestate.wire.problems import NO_LEADER
 
 ITERATION_S_MAX: Final = 0.02

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
-from nodestate.calls.handshakes import stop_watching, watch_for_hello
-from nodestate.calls.sockets import has_room_for_client
 from nodestate.clock import Clock, Timer
+from nodestate.server.calls.handshakes import stop_watching, watch_for_hello
+from nodestate.server.calls.sockets import has_room_for_client
 
 SPARE_DESCRIPTORS: Final = 16
 """How many of the clients' file descriptors the waiting sockets leave free for newer clients."""

@@ -3,11 +3,11 @@
 from collections.abc import Hashable
 from typing import Final, NamedTuple
 
-from nodestate.api.locks import RENEW
-from nodestate.api.route import Route
-from nodestate.calls.options import Query
-from nodestate.calls.permissions import NODE_SECRET
-from nodestate.query.filters import records_per_step
+from nodestate.languages.query.filters import records_per_step
+from nodestate.server.api.locks import RENEW
+from nodestate.server.api.route import Route
+from nodestate.server.calls.options import Query
+from nodestate.server.calls.permissions import NODE_SECRET
 
 WRITES_AT_ONCE_MAX: Final = 256
 """The maximum number of writes of one kind that run at once: enough to fill the log's batches, and

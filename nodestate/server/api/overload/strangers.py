@@ -15,15 +15,15 @@ from weakref import WeakKeyDictionary
 from msgspec.structs import replace
 
 from nodestate.acl.permissions import nodes_with_secret
-from nodestate.api.call import HttpBackend, HttpCall
-from nodestate.api.replies import Reply
-from nodestate.api.request import read_ahead
-from nodestate.api.route import Route
-from nodestate.calls.caller import UNKNOWN, caller_of
-from nodestate.calls.problems import too_many
 from nodestate.clock import take_turn
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import ANONYMOUS
+from nodestate.server.api.call import HttpBackend, HttpCall
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import read_ahead
+from nodestate.server.api.route import Route
+from nodestate.server.calls.caller import UNKNOWN, caller_of
+from nodestate.server.calls.problems import too_many
 from nodestate.wire.problems import NO_LEADER, ProblemError
 
 SMALL_BODY_BYTES_MAX: Final = 64 << 10

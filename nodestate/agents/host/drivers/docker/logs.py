@@ -15,7 +15,7 @@ from nodestate.agents.host.directory import replace_file
 from nodestate.agents.host.supervisor import Launch, room_in_log
 from nodestate.agents.host.tree import LOGS, Tree, UnsafeEntryError
 from nodestate.model.text import NANOSECONDS, parse_rfc3339
-from nodestate.portable import list_directory
+from nodestate.system.portable import list_directory
 
 OVERLAP_S: Final = 2
 """How far each reading reaches back into the previous one. Docker stamps stdout and stderr

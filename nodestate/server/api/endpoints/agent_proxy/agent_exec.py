@@ -7,13 +7,13 @@ from typing import Annotated, Any, Final
 import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
 
-from nodestate.api.call import HttpCall
-from nodestate.api.replies import UpgradeReply
-from nodestate.api.route import WARNING
-from nodestate.api.warnings import shown_warnings
-from nodestate.calls.problems import problem_of
 from nodestate.errors import FrameError, NodestateError, RequestError, RpcError
 from nodestate.interfaces import AgentStream
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.replies import UpgradeReply
+from nodestate.server.api.route import WARNING
+from nodestate.server.api.warnings import shown_warnings
+from nodestate.server.calls.problems import problem_of
 from nodestate.wire.agent_proxy import HEARTBEAT_S
 
 INPUT_BYTES_MAX: Final = 1 << 20

@@ -5,20 +5,20 @@ from typing import Final
 
 import msgspec
 
-from nodestate.api.call import HttpCall
-from nodestate.api.replies import NO_STORE, Reply
-from nodestate.api.request import check_region
-from nodestate.api.route import WITH_BODY, WRITES, WRITING, Operation, Route
-from nodestate.calls.admissions import NOT_ON_NODE
-from nodestate.calls.agents import claimed_secret_digest, masked_error
-from nodestate.calls.authorization import make_fresh
-from nodestate.calls.permissions import NODE_SECRET
-from nodestate.calls.problems import refused
 from nodestate.errors import NodestateError, RpcError
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.jobspec.features import DISK_MIGRATION, features_of
 from nodestate.model.allocation import LOST, UNKNOWN, Allocation
 from nodestate.planning.disks import awaited_tasks, disk_holders
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.replies import NO_STORE, Reply
+from nodestate.server.api.request import check_region
+from nodestate.server.api.route import WITH_BODY, WRITES, WRITING, Operation, Route
+from nodestate.server.calls.admissions import NOT_ON_NODE
+from nodestate.server.calls.agents import claimed_secret_digest, masked_error
+from nodestate.server.calls.authorization import make_fresh
+from nodestate.server.calls.permissions import NODE_SECRET
+from nodestate.server.calls.problems import refused
 from nodestate.wire.nodes import DiskAsked, DiskPage
 from nodestate.wire.problems import ProblemError
 

@@ -21,53 +21,6 @@ from nodestate.acl.policies import (
     READ_JOB,
     Capability,
 )
-from nodestate.api.call import HttpCall, begin_read
-from nodestate.api.endpoints.agent_proxy import agent_exec
-from nodestate.api.endpoints.agent_proxy.merged_logs import (
-    HEARTBEAT,
-    MERGED_LOGS_MAX,
-    Log,
-    MergedLogs,
-)
-from nodestate.api.endpoints.agent_proxy.simulated_agents import SimulatedAgents
-from nodestate.api.endpoints.jobs.paths import key_of
-from nodestate.api.problems import no_such_path
-from nodestate.api.replies import (
-    JSON_TYPE,
-    TEXT_TYPE,
-    EndlessReply,
-    Reply,
-    UpgradeReply,
-)
-from nodestate.api.request import read_flag
-from nodestate.api.route import (
-    NAMESPACE,
-    NEVER,
-    READING,
-    READS,
-    WITH_BODY,
-    WRITES,
-    Operation,
-    Parameter,
-    Route,
-    flag,
-    integer,
-)
-from nodestate.calls.admissions import takes_callers_tokens
-from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import (
-    authorize,
-    authorize_if,
-    make_current,
-    make_fresh,
-)
-from nodestate.calls.permissions import (
-    ALLOCATION_READ,
-    ANY_TOKEN,
-    NODE_READ,
-    NODE_WRITE,
-    need_name,
-)
 from nodestate.errors import (
     FrameError,
     MessageTooLargeError,
@@ -85,6 +38,53 @@ from nodestate.model.job import Task
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
 from nodestate.model.text import parse_bool
+from nodestate.server.api.call import HttpCall, begin_read
+from nodestate.server.api.endpoints.agent_proxy import agent_exec
+from nodestate.server.api.endpoints.agent_proxy.merged_logs import (
+    HEARTBEAT,
+    MERGED_LOGS_MAX,
+    Log,
+    MergedLogs,
+)
+from nodestate.server.api.endpoints.agent_proxy.simulated_agents import SimulatedAgents
+from nodestate.server.api.endpoints.jobs.paths import key_of
+from nodestate.server.api.problems import no_such_path
+from nodestate.server.api.replies import (
+    JSON_TYPE,
+    TEXT_TYPE,
+    EndlessReply,
+    Reply,
+    UpgradeReply,
+)
+from nodestate.server.api.request import read_flag
+from nodestate.server.api.route import (
+    NAMESPACE,
+    NEVER,
+    READING,
+    READS,
+    WITH_BODY,
+    WRITES,
+    Operation,
+    Parameter,
+    Route,
+    flag,
+    integer,
+)
+from nodestate.server.calls.admissions import takes_callers_tokens
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.authorization import (
+    authorize,
+    authorize_if,
+    make_current,
+    make_fresh,
+)
+from nodestate.server.calls.permissions import (
+    ALLOCATION_READ,
+    ANY_TOKEN,
+    NODE_READ,
+    NODE_WRITE,
+    need_name,
+)
 from nodestate.wire.agent_proxy import RestartSent, SignalSent
 from nodestate.wire.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError
 

@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from nodestate.calls.problems import problem_of
 from nodestate.clock import Clock
 from nodestate.errors import FrameError, NodestateError
+from nodestate.server.calls.problems import problem_of
 from nodestate.wire.agent_proxy import HEARTBEAT_S
 
 MERGED_LOGS_MAX: Final = 50

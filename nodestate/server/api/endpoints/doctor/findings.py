@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from nodestate.calls.checkups import Checkup
 from nodestate.interfaces import UNKNOWN_RELEASE
-from nodestate.metrics import FAILING_SERVICES, SET_ASIDE_RECORDS
 from nodestate.model.text import NANOSECONDS, Timestamp, format_duration
 from nodestate.raft.members import VOTERS_MAX
+from nodestate.server.calls.checkups import Checkup
+from nodestate.system.metrics import FAILING_SERVICES, SET_ASIDE_RECORDS
 from nodestate.wire.doctor import (
     ACCESS_ADVICE,
     CRITICAL,

@@ -16,9 +16,15 @@ from msgspec.structs import replace
 from nodestate import __version__
 from nodestate.acl.permissions import Identity
 from nodestate.acl.policies import REGISTER_JOB
-from nodestate.api.call import HttpBackend, HttpCall
-from nodestate.api.endpoints.doctor.findings import Facts, ServerFacts, diagnose
-from nodestate.api.endpoints.doctor.rule_findings import (
+from nodestate.clock import in_slices
+from nodestate.config.settings import is_loopback, split_address
+from nodestate.errors import NoLeaderError, OutcomeUnknownError, PermissionDeniedError
+from nodestate.interfaces import UNKNOWN_RELEASE, Member, MemberHealth
+from nodestate.model.text import NANOSECONDS
+from nodestate.planning.node_rules import pinned
+from nodestate.server.api.call import HttpBackend, HttpCall
+from nodestate.server.api.endpoints.doctor.findings import Facts, ServerFacts, diagnose
+from nodestate.server.api.endpoints.doctor.rule_findings import (
     JOBS_NEED_TOKEN,
     NODES_NEED_TOKEN,
     RULES_TOO_SLOW,
@@ -26,20 +32,20 @@ from nodestate.api.endpoints.doctor.rule_findings import (
     find_notes,
     has_duplicate_agent,
 )
-from nodestate.api.replies import Reply
-from nodestate.api.request import check_region
-from nodestate.api.route import PRETTY, READS, REGION, Route, indexless_read
-from nodestate.calls.authorization import authorize
-from nodestate.calls.checkups import Checkup
-from nodestate.calls.permissions import AGENT_READ, ANY_TOKEN, NODE_READ, OPEN, Need
-from nodestate.calls.waiting import is_fresh
-from nodestate.clock import in_slices
-from nodestate.config.settings import is_loopback, split_address
-from nodestate.errors import NoLeaderError, OutcomeUnknownError, PermissionDeniedError
-from nodestate.interfaces import UNKNOWN_RELEASE, Member, MemberHealth
-from nodestate.metrics import MetricsSummary
-from nodestate.model.text import NANOSECONDS
-from nodestate.planning.node_rules import pinned
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import check_region
+from nodestate.server.api.route import PRETTY, READS, REGION, Route, indexless_read
+from nodestate.server.calls.authorization import authorize
+from nodestate.server.calls.checkups import Checkup
+from nodestate.server.calls.permissions import (
+    AGENT_READ,
+    ANY_TOKEN,
+    NODE_READ,
+    OPEN,
+    Need,
+)
+from nodestate.server.calls.waiting import is_fresh
+from nodestate.system.metrics import MetricsSummary
 from nodestate.wire.doctor import NOTE, Diagnosis, Finding
 from nodestate.wire.problems import ProblemError
 

@@ -13,8 +13,6 @@ from typing import Final
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import LIST_JOBS
-from nodestate.api.endpoints.metrics.gauges import missing_gauges
-from nodestate.calls.rule_filters import RuleFilter, current_plan
 from nodestate.fsm.conditions import heard_until_ns
 from nodestate.fsm.state import State
 from nodestate.jobspec.features import skipped_checks
@@ -25,9 +23,11 @@ from nodestate.model.holds import hold_of
 from nodestate.model.job import Job, JobStatus
 from nodestate.model.node import INELIGIBLE, ConditionStatus, Node, NodeKey
 from nodestate.model.node_rule import NodeRule, Standing
+from nodestate.model.steps import STEP_RECORDS, Steps
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.node_rules import Phase, RulePlan, has_work
-from nodestate.planning.steps import STEP_RECORDS, Steps
+from nodestate.server.api.endpoints.metrics.gauges import missing_gauges
+from nodestate.server.calls.rule_filters import RuleFilter, current_plan
 from nodestate.wire.doctor import NOTE, UNKNOWN, WARNING, Finding
 
 NAMED_MAX: Final = 3

@@ -2,12 +2,12 @@
 
 from typing import Final
 
-from nodestate.api import request
-from nodestate.api.call import (
-    HttpCall,
-)
 from nodestate.errors import RequestError
 from nodestate.model.job import JobKey
+from nodestate.server.api import request
+from nodestate.server.api.call import (
+    HttpCall,
+)
 
 NOT_UNICODE: Final = "job ID is not valid Unicode"
 

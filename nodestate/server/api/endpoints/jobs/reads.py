@@ -11,38 +11,6 @@ from nodestate.acl.policies import (
     LIST_JOBS,
     READ_JOB,
 )
-from nodestate.api import job_sources, request, views
-from nodestate.api.call import (
-    HttpCall,
-    begin_read,
-    filter_of,
-    list_body,
-    read,
-    read_job_record,
-    read_list,
-    select_page,
-    text_reply,
-)
-from nodestate.api.endpoints.jobs.paths import (
-    is_last_slash_escaped,
-    key_of,
-    take_namesake,
-)
-from nodestate.api.filtered import JobWithSummary
-from nodestate.api.lists import encode_parts
-from nodestate.api.past import PastState
-from nodestate.api.problems import no_such_path
-from nodestate.api.replies import JSON_TYPE, Reply
-from nodestate.api.shapes import (
-    encode_job,
-    encode_job_stub,
-    job_stub,
-    listed_part,
-)
-from nodestate.api.view import seen_with
-from nodestate.api.views import JobRow
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.waiting import wait_until_fresh
 from nodestate.clock import Clock, in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import (
@@ -54,6 +22,7 @@ from nodestate.fsm.keys import (
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
 from nodestate.fsm.tables import Table
 from nodestate.jobspec.shown import shown_job
+from nodestate.languages.query.filters import compile_filter
 from nodestate.model.allocation import Allocation
 from nodestate.model.batch import DISPATCH_INFIX, PERIODIC_INFIX
 from nodestate.model.deployment import latest_of
@@ -63,7 +32,38 @@ from nodestate.model.job_diff import JobDiff
 from nodestate.model.outcome import JOB_NOT_FOUND
 from nodestate.model.text import NANOSECONDS, excerpt
 from nodestate.planning.job_diff import compare_jobs
-from nodestate.query.filters import compile_filter
+from nodestate.server.api import job_sources, request, views
+from nodestate.server.api.call import (
+    HttpCall,
+    begin_read,
+    filter_of,
+    list_body,
+    read,
+    read_job_record,
+    read_list,
+    select_page,
+    text_reply,
+)
+from nodestate.server.api.endpoints.jobs.paths import (
+    is_last_slash_escaped,
+    key_of,
+    take_namesake,
+)
+from nodestate.server.api.filtered import JobWithSummary
+from nodestate.server.api.lists import encode_parts
+from nodestate.server.api.past import PastState
+from nodestate.server.api.problems import no_such_path
+from nodestate.server.api.replies import JSON_TYPE, Reply
+from nodestate.server.api.shapes import (
+    encode_job,
+    encode_job_stub,
+    job_stub,
+    listed_part,
+)
+from nodestate.server.api.view import seen_with
+from nodestate.server.api.views import JobRow
+from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.waiting import wait_until_fresh
 from nodestate.wire.work import (
     ActionListed,
     JobStub,

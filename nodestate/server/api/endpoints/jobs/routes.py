@@ -5,13 +5,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.api.call import (
+from nodestate.fsm.state import State
+from nodestate.model.deployment import Deployment
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import PRIORITY_MAX, Job, JobSummary
+from nodestate.server.api.call import (
     HttpCall,
 )
-from nodestate.api.endpoints.jobs import reads, writes
-from nodestate.api.records import NO_SHUTDOWN_DELAY
-from nodestate.api.replies import Reply
-from nodestate.api.route import (
+from nodestate.server.api.endpoints.jobs import reads, writes
+from nodestate.server.api.records import NO_SHUTDOWN_DELAY
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.route import (
     BATCH_LIMIT,
     DELETES,
     INDEX,
@@ -32,8 +36,8 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.calls.audit import Audit
-from nodestate.calls.permissions import (
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.permissions import (
     JOB_DEREGISTER,
     JOB_EVALUATE,
     JOB_PLAN,
@@ -44,10 +48,6 @@ from nodestate.calls.permissions import (
     NAMESPACE_LIST_JOBS,
     NAMESPACE_READ_JOB,
 )
-from nodestate.fsm.state import State
-from nodestate.model.deployment import Deployment
-from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import PRIORITY_MAX, Job, JobSummary
 from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
 from nodestate.wire.work import (
     ActionListed,

@@ -20,30 +20,6 @@ from nodestate.acl.policies import (
     SUBMIT_JOB,
     Capability,
 )
-from nodestate.api import job_sources, request
-from nodestate.api.call import (
-    HttpCall,
-    index_line,
-    no_effect,
-)
-from nodestate.api.endpoints.jobs.paths import (
-    is_last_slash_escaped,
-    key_of,
-)
-from nodestate.api.endpoints.namespaces import creation_warning
-from nodestate.api.records import NO_SHUTDOWN_DELAY
-from nodestate.api.replies import Reply
-from nodestate.api.shapes import (
-    describe_job_write,
-    shown_failures,
-)
-from nodestate.calls.authorization import authorize_if, try_to_catch_up
-from nodestate.calls.options import NO_SUCH_REGION
-from nodestate.calls.permissions import (
-    need_name,
-)
-from nodestate.calls.problems import refused
-from nodestate.calls.waiting import wait_until_fresh
 from nodestate.clock import in_slices
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.evaluations import AppliedEntry
@@ -78,6 +54,30 @@ from nodestate.planning.reconciled import Changes
 from nodestate.planning.roster import Roster
 from nodestate.planning.updates import as_stored, repeats_old_version, with_known_pace
 from nodestate.planning.views import JobViews
+from nodestate.server.api import job_sources, request
+from nodestate.server.api.call import (
+    HttpCall,
+    index_line,
+    no_effect,
+)
+from nodestate.server.api.endpoints.jobs.paths import (
+    is_last_slash_escaped,
+    key_of,
+)
+from nodestate.server.api.endpoints.namespaces import creation_warning
+from nodestate.server.api.records import NO_SHUTDOWN_DELAY
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.shapes import (
+    describe_job_write,
+    shown_failures,
+)
+from nodestate.server.calls.authorization import authorize_if, try_to_catch_up
+from nodestate.server.calls.options import NO_SUCH_REGION
+from nodestate.server.calls.permissions import (
+    need_name,
+)
+from nodestate.server.calls.problems import refused
+from nodestate.server.calls.waiting import wait_until_fresh
 from nodestate.wire import ABSENT
 from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
 from nodestate.wire.problems import Problem, ProblemError

@@ -17,21 +17,21 @@ from msgspec.structs import astuple
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import LIST_JOBS
-from nodestate.api.shapes import encode
-from nodestate.calls.rule_filters import RuleFilter
 from nodestate.errors import RequestError
 from nodestate.fsm.rule_cases import ailment_of, cases_of, is_held, is_left_for_dead
 from nodestate.fsm.state import State
 from nodestate.jobspec.blocks import blocks_of
-from nodestate.metrics import prometheus_labels
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import GroupSummary, JobKey, JobStatus, JobType
 from nodestate.model.node import INELIGIBLE, ConditionStatus, NodeKey, NodeStatus
 from nodestate.model.node_rule import Action, NodeRule, Standing, case_key
 from nodestate.model.service import FAILING, PASSING
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped
 from nodestate.planning.node_rules import pinned
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
+from nodestate.server.api.shapes import encode
+from nodestate.server.calls.rule_filters import RuleFilter
+from nodestate.system.metrics import prometheus_labels
 
 
 class GaugeTable(NamedTuple):

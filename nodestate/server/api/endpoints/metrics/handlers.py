@@ -10,8 +10,14 @@ from nodestate.acl.permissions import (
     NOTHING as NOTHING_PERMITTED,
     Identity,
 )
-from nodestate.api.call import HttpBackend, HttpCall
-from nodestate.api.endpoints.metrics.gauges import (
+from nodestate.clock import in_slices
+from nodestate.errors import (
+    NoLeaderError,
+    OutcomeUnknownError,
+    RequestError,
+)
+from nodestate.server.api.call import HttpBackend, HttpCall
+from nodestate.server.api.endpoints.metrics.gauges import (
     AUTOPILOT_HEALTHY,
     GaugeTable,
     condition_gauges,
@@ -23,9 +29,9 @@ from nodestate.api.endpoints.metrics.gauges import (
     rule_gauges,
     service_gauges,
 )
-from nodestate.api.endpoints.status import ask_health
-from nodestate.api.replies import Body, Reply
-from nodestate.api.route import (
+from nodestate.server.api.endpoints.status import ask_health
+from nodestate.server.api.replies import Body, Reply
+from nodestate.server.api.route import (
     PRETTY,
     READS,
     TEXT,
@@ -33,14 +39,8 @@ from nodestate.api.route import (
     Parameter,
     Route,
 )
-from nodestate.calls.permissions import OPEN
-from nodestate.clock import in_slices
-from nodestate.errors import (
-    NoLeaderError,
-    OutcomeUnknownError,
-    RequestError,
-)
-from nodestate.metrics import (
+from nodestate.server.calls.permissions import OPEN
+from nodestate.system.metrics import (
     PROMETHEUS_CONTENT_TYPE,
     MetricsSummary,
     ServerMetrics,

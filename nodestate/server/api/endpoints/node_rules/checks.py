@@ -9,18 +9,18 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.api.call import HttpCall
-from nodestate.api.request import check_namespace
-from nodestate.calls.node_shapes import FilteredNode
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
+from nodestate.languages.query.filters import compile_filter
 from nodestate.model import conditions
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey
 from nodestate.model.node import Node
 from nodestate.model.node_rule import Budget, NodeRule, Repair, is_budget_key
 from nodestate.model.text import IN_NANOSECONDS, NANOSECONDS, excerpt
 from nodestate.planning.symptoms import DEVICE, DRIVER, FAILING_STARTS, FLAPPING
-from nodestate.query.filters import compile_filter
+from nodestate.server.api.call import HttpCall
+from nodestate.server.api.request import check_namespace
+from nodestate.wire.node_shapes import FilteredNode
 
 NAME_RULE: Final = (
     "1 to 59 letters, digits, '-', '_' and '.', the first a letter or digit"

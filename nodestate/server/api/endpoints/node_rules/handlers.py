@@ -10,39 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.acl.policies import DISPATCH_JOB, READ_JOB
-from nodestate.api.call import HttpCall, begin_read, read, text_reply, written
-from nodestate.api.endpoints.jobs.writes import check_open
-from nodestate.api.endpoints.node_rules.checks import (
-    condition_names,
-    condition_warning,
-    dispatch_warnings,
-    is_rule_name,
-    parse_overall_budget,
-    parse_rule,
-)
-from nodestate.api.endpoints.node_rules.trial import try_rule
-from nodestate.api.past import TIME, open_history, parse_time
-from nodestate.api.replies import Reply
-from nodestate.api.request import read_cas
-from nodestate.api.route import (
-    DELETES,
-    NOTHING,
-    READING,
-    READS,
-    WITH_BODY,
-    WRITES,
-    Operation,
-    Parameter,
-    Route,
-    integer,
-    read_of,
-    write_of,
-)
-from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import authorize_if
-from nodestate.calls.permissions import NODE_READ, NODE_WRITE, need_name
-from nodestate.calls.problems import refused
-from nodestate.calls.rule_filters import matching_keys
+from nodestate.changes.watch import record_key, table_key
 from nodestate.clock import in_slices
 from nodestate.errors import PermissionDeniedError
 from nodestate.fsm.node_rules import NOT_FOUND
@@ -64,9 +32,41 @@ from nodestate.model.node_rule import (
     Standing,
     case_key,
 )
+from nodestate.model.steps import mapped
 from nodestate.planning.node_rules import CANNOT_DISPATCH, Finding, judge_rule, pinned
-from nodestate.planning.steps import mapped
-from nodestate.watch import record_key, table_key
+from nodestate.server.api.call import HttpCall, begin_read, read, text_reply, written
+from nodestate.server.api.endpoints.jobs.writes import check_open
+from nodestate.server.api.endpoints.node_rules.checks import (
+    condition_names,
+    condition_warning,
+    dispatch_warnings,
+    is_rule_name,
+    parse_overall_budget,
+    parse_rule,
+)
+from nodestate.server.api.endpoints.node_rules.trial import try_rule
+from nodestate.server.api.past import TIME, open_history, parse_time
+from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import read_cas
+from nodestate.server.api.route import (
+    DELETES,
+    NOTHING,
+    READING,
+    READS,
+    WITH_BODY,
+    WRITES,
+    Operation,
+    Parameter,
+    Route,
+    integer,
+    read_of,
+    write_of,
+)
+from nodestate.server.calls.audit import Audit
+from nodestate.server.calls.authorization import authorize_if
+from nodestate.server.calls.permissions import NODE_READ, NODE_WRITE, need_name
+from nodestate.server.calls.problems import refused
+from nodestate.server.calls.rule_filters import matching_keys
 from nodestate.wire.node_rules import RuleNode, RuleStatus, RuleTrial
 
 _RULES: Final = State.node_rules.name

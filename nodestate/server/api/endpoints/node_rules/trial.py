@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.calls.rule_filters import RuleFilter
 from nodestate.clock import Clock, Pace, in_slices
 from nodestate.fsm.machine import apply
 from nodestate.fsm.rule_cases import is_held
@@ -39,6 +38,7 @@ from nodestate.model.node_rule import (
     case_key,
 )
 from nodestate.model.outcome import Refused
+from nodestate.model.steps import Steps
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.node_rules import (
@@ -49,7 +49,7 @@ from nodestate.planning.node_rules import (
     standing_command,
     step_command,
 )
-from nodestate.planning.steps import Steps
+from nodestate.server.calls.rule_filters import RuleFilter
 from nodestate.wire.node_rules import RuleTrial, TrialSpan
 
 TRIAL_S_MAX: Final = 10.0
