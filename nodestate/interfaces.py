@@ -436,7 +436,7 @@ class Timing(Protocol):
 
 
 class Metrics(Protocol):
-    """Lets a package declare its metrics; `metrics.MetricsRegistry` implements this.
+    """Lets a package declare its metrics; `system.metrics.MetricsRegistry` implements this.
 
     Names are `nodestate_<package>_<noun>_<unit>`; counters end in `_total`.
     """

@@ -15,7 +15,7 @@ BETWEEN_SERVERS = {
     "raft.messages:TOO_MANY_PROPOSALS": "too many writes are under way (proposals_max)",
     "raft.messages:TOO_MANY_PEER_REQUESTS": "too many requests are under way between the servers",
     "raft.messages:TOO_MUCH_UNCOMMITTED": "too much waits for a majority of the servers",
-    "calls.keyring:NOT_STORED": "the keys of variables cannot be stored",
+    "replication.keyring:NOT_STORED": "the keys of variables cannot be stored",
     "model.outcome:KEY_NOT_ACTIVE": "nothing was changed: the root key was replaced meanwhile",
     "model.outcome:NODE_CHANGED": "the node has another ModifyIndex",
     "model.outcome:CAS_CONFLICT": "the variable has another index",

@@ -79,7 +79,7 @@ def service_names_key(namespace: str) -> WatchKey:
     """Return the key of the names and tags of a namespace's services; `*` means all namespaces.
 
     An event does not show whether names or tags change, so `keys_of` never returns this key.
-    `calls.changes` wakes the key's waiters instead.
+    `server.calls.changes` wakes the key's waiters instead.
     """
     return (_SERVICE_NAMES, namespace)
 

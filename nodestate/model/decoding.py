@@ -1,7 +1,7 @@
 """Converts parsed JSON into structs.
 
 As in Go, keys match in any case, and `null` is the same as an omitted field. Unknown keys are
-skipped: `api.request_check` judges those. A field in two spellings is an error, and so is any other
+skipped: `server.api.request_check` judges those. A field in two spellings is an error, and so is any other
 mismatch. An error gives the path, the type that was found and the expected one, but never the value.
 
 `to_struct` converts a body in one pass, which heartbeats and registrations need for their speed.

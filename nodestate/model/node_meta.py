@@ -9,7 +9,7 @@ from nodestate.errors import BAD_META_KEY
 from nodestate.model.node import Record
 
 METADATA_KEYS_MAX: Final = 1000
-"""The most metadata keys, the same limit as for every map of a node (`calls.sizes.ENTRIES_MAX`)."""
+"""The most metadata keys, the same limit as for every map of a node (`wire.sizes.ENTRIES_MAX`)."""
 METADATA_BYTES_MAX: Final = 256 << 10
 """Half of a node's size limit, because an agent whose node is too large could not start."""
 SHOWN_MAX: Final = 128

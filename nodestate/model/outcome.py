@@ -236,7 +236,7 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False, kw_only=True, tag="heartb
     asked_by: str
     seed: bytes
     receipt: str | None = None
-    """The receipt from the last answer (`leader.twins`); `None` if the agent keeps no receipts."""
+    """The receipt from the last answer (`server.leader.twins`); `None` if the agent keeps no receipts."""
     unless_down: bool = False
     has_socket: bool = False
     restarts: bool = False

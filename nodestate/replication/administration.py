@@ -4,7 +4,7 @@ Any server accepts a request and forwards it to the leader, which makes one chan
 leader's autopilot also demotes a member that returns with an empty data directory, promotes
 learners that have caught up, records new addresses and, if configured, removes dead servers. A
 promotion or a removal waits until the root keys of variables are on the servers that need them
-(`calls.keyring`).
+(`keyring`).
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -16,7 +16,7 @@ read or filtered, and `problems` has an error answer.
   A body without its `decisive_key` means something else, so it may have no unknown key at all,
   not even an empty one.
 - The first sentence of a class's docstring is published in the OpenAPI document. So are the
-  docstrings of the fields in `nodes`; `api.field_texts` says which records share them.
+  docstrings of the fields in `nodes`; `server.api.field_texts` says which records share them.
 
 A *closed* node is ineligible for new work, and an *open* node is eligible. A *hold* keeps a node
 closed on behalf of an owner. A silent node is *in doubt* while the servers suspect the network

@@ -57,7 +57,7 @@ REQUIRE_LEADER_HEADER: Final = "X-Nodestate-Require-Leader"
 APPLIED_KEYS: Final = "AppliedKeys"
 """A name that the parameter `fields` accepts, though it is no field of a node.
 
-`api.openapi` describes it.
+`server.api.openapi` describes it.
 """
 PROBE_HEADER: Final = "X-Nodestate-Probe"
 """Marks the health checks that the client sends on its own while a blocking read waits."""

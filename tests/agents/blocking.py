@@ -22,7 +22,7 @@ EXCEPTIONS = {
     "host/names/forwarding.py": {"_choose"},
     # A large parser, loaded from the program's own disk when a task's config first needs it.
     "jobspec/interpolation.py": {"_evaluator"},
-    "hcl/grammar.py": {"_parser"},
+    "languages/hcl/grammar.py": {"_parser"},
     # Cgroups are in memory, but tests have theirs in a directory.
     "host/drivers/cgroups.py": {"open", "make", "find", "remove"},
     # The simulated event loop runs the work of threads itself.

@@ -213,10 +213,10 @@ def fields_taken(sent):
 @pytest.mark.parametrize(
     ("plain", "function", "other_kinds_keys"),
     [
-        (ORDINARY, "`_node` in calls/agents.py", "_ONLY_EXTERNAL"),
+        (ORDINARY, "`_node` in server/calls/agents.py", "_ONLY_EXTERNAL"),
         (
             EXTERNAL,
-            "`external_registration` in calls/external_nodes.py",
+            "`external_registration` in wire/external_nodes.py",
             "_ONLY_ORDINARY",
         ),
     ],
@@ -246,7 +246,7 @@ def test_a_new_node_stores_each_sent_field_or_warns_of_it(
                 f"Add a valid `{name}` to `VALID_VALUES` in {__file__}: {error}"
             )
         is_stored = getattr(node, name) != getattr(stored(plain), name)
-        where = f"`{other_kinds_keys}` in calls/sent_nodes.py"
+        where = f"`{other_kinds_keys}` in wire/sent_nodes.py"
         if name in taken:
             assert is_stored, (
                 f"NodeSent.{name} is dropped without a warning. Copy it in {function}; "
@@ -380,7 +380,7 @@ def test_each_field_of_a_report_is_stored():
     for name in sorted((names_in(AllocationSent) & names_in(Allocation)) - {"id"}):
         assert getattr(log.alloc("a-1"), name) != getattr(before, name), (
             f"AllocationSent.{name} is dropped. Copy it in `_reported_allocation` in "
-            "calls/agents.py, and in `_reported` in fsm/allocations.py."
+            "server/calls/agents.py, and in `_reported` in fsm/allocations.py."
         )
 
 

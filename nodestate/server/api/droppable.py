@@ -162,5 +162,5 @@ OF_OTHER_PROGRAMS: Final = frozenset(
 Alertmanager or an agent may be newer than this server, and a refused heartbeat stops healthy work.
 """
 UNCHECKED_RECORDS: Final = frozenset({AnythingSent, NodeSent})
-"""Records that the handler judges. For a node, see `calls.sent_nodes`. The inside of `Job` is not
+"""Records that the handler judges. For a node, see `wire.sent_nodes`. The inside of `Job` is not
 declared, and has the rules of `jobspec.keys`."""

@@ -1,6 +1,6 @@
 """Declares the fields that a filter may name, for records that are not shown as they are stored.
 
-`query.filters` explains `readers`. Nodes have theirs in `calls.node_shapes`.
+`languages.query.filters` explains `readers`. Nodes have theirs in `wire.node_shapes`.
 """
 
 from collections.abc import Callable, Mapping

@@ -349,7 +349,7 @@ def containers_run_alike(directory):
             container("fetches", fetches, init=True, volumes=["../alloc/data:/d"]),
             Networks=[NETWORK | {"Mode": "bridge"}],
             Services=[ON_THE_BRIDGE],
-            RestartPolicy={"Attempts": 1, "Delay": 1000, "Mode": "fail"},
+            RestartPolicy={"Attempts": 1, "Delay": 10**6, "Mode": "fail"},
         )
         submit(site, pair, OURS)
 
