@@ -131,7 +131,7 @@ class Machine:
                 task["Config"]["ports"] = ["http"]
         tasks = [task | {"Templates": TEMPLATES}]
         if has_history:
-            group["RestartPolicy"] |= {"Attempts": 1, "Delay": 1000}
+            group["RestartPolicy"] |= {"Attempts": 1, "Delay": 10**6}
             first = {"Name": "first", "Lifecycle": {"Hook": "prestart"}}
             first["Config"] = task["Config"] | {"args": ["-c", BEGINNING]}
             tasks.append(task | first)

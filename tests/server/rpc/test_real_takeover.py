@@ -363,7 +363,7 @@ def a_cluster_goes_back(directory):
     kept = tasks_of("reader") | tasks_of("system")
     ours = tasks_of("new") | tasks_of("web")
 
-    site.nodestate("operator snapshot save latest.snap")
+    site.nodestate("operator snapshot save -no-keys latest.snap")
     site.stop_ours()
     told = site.nodestate(
         "operator hand-back -latest latest.snap backup.snap back.snap"

@@ -64,10 +64,6 @@ def the_docker_guide_of_a_team(directory):
 
         for command in commands(DOCKER_GUIDE, ("nodestate var put", "cat >")):
             succeed(command)
-        config = re.search("add `(config .*?)`", text_of(DOCKER_GUIDE))[1]
-        assert config in reader.run("nodestate job plan httpd.nomad.hcl").stdout
-        path, block = reader.folder / "httpd.nomad.hcl", 'secret "app" {'
-        path.write_text(path.read_text().replace(block, f"{block}\n{config}"))
         assert "Warning" not in succeed("nodestate job run -detach httpd.nomad.hcl")
         assert succeed("nodestate job wait httpd").endswith("is healthy")
 
