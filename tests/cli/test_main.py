@@ -459,7 +459,7 @@ def test_a_server_loads_only_what_it_needs_to_serve():
     loaded = loaded_by(
         "from nodestate.cli.main import loading\n"
         "with loading():\n"
-        "    from nodestate import server"
+        "    from nodestate.server import server"
     )
 
     assert "nodestate.server.api.server" in loaded

@@ -51,7 +51,6 @@ from nodestate.model.encoding import encode_json
 from nodestate.model.fields import without_empties
 from nodestate.model.job import PRIORITY_MAX, GroupSummary, Job, JobStatus, JobType
 from nodestate.model.text import LocalTimestamp, Timestamp
-from nodestate.planning.launches import expected_launch
 from nodestate.wire.work import Allocation, JobStub
 
 CHILDREN_READ_MAX: Final = 20
@@ -247,6 +246,8 @@ def launch_text(session: Session, at: Timestamp) -> str:
 
 async def next_launch_text(session: Session, client: Client, job: Job) -> str:
     """Return a text that says when a periodic job launches next, or why it does not."""
+    from nodestate.planning.launches import expected_launch  # noqa: PLC0415  few jobs need cron
+
     clock = session.clock
     at, reason = await in_slices(expected_launch(job, clock.now_ns()), clock)
     if job.launches and job.periodic is not None and job.periodic.time_zone == LOCAL:
