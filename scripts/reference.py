@@ -215,7 +215,7 @@ def _kind(schema: Any, *, link: bool = False) -> str:
     if "anyOf" in schema:
         kinds = [_kind(one, link=link) for one in schema["anyOf"]]
         return " or ".join(kind for kind in kinds if kind != "null")
-    if "enum" in schema:
+    if "enum" in schema and any(schema["enum"]):
         return "/".join(str(value) for value in schema["enum"])
     types = schema.get("type", "anything")
     named = types if isinstance(types, str) else next(t for t in types if t != "null")
@@ -249,7 +249,7 @@ def _shapes(schemas: Mapping[str, Mapping[str, Any]]) -> str:
     """Return the section "Shapes": a paragraph for each schema, with its fields."""
     lines = [
         "## Shapes\n",
-        "In a request, any field may be omitted or `null`.\n",
+        "In a request, most fields may be omitted or `null`.\n",
     ]
     # A schema `XInput` has the same fields as the schema `X` of answers, so both are listed once,
     # as `X`.

@@ -670,7 +670,7 @@ class DrainShown(Record, frozen=True, kw_only=True):
 
 
 class PoolSchedulerSent(Record, frozen=True, kw_only=True):
-    """A node pool's scheduler settings; an empty field takes the cluster's setting."""
+    """A node pool's scheduler settings, which are refused unless empty."""
 
     scheduler_algorithm: str = ""
     memory_oversubscription_enabled: bool | None = None

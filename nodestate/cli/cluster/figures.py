@@ -31,7 +31,7 @@ async def _info(session: Session, client: Client) -> None:
     flags=[
         one_of("format", ("json", "prometheus"), "the form; by default JSON"),
         switch("pretty", "indent the JSON"),
-        switch("json", "the same"),
+        switch("json", "the same as -pretty"),
     ],
     error_prefix="Error getting metrics",
 )

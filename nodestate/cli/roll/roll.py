@@ -119,18 +119,22 @@ _DOING: Final = "Error preparing the roll"
             Flag(
                 "max-down",
                 "<n>",
-                "more nodes are down (default 0)",
+                "stop if more nodes are down (default 0)",
                 default=0,
                 kind=int,
             ),
-            duration("drain-timeout", "a drain takes longer", default="1h"),
+            duration("drain-timeout", "stop if a drain takes longer", default="1h"),
             duration(
                 "health-timeout",
-                "the work that was moved is not healthy for longer",
+                "stop if moved work is not healthy for longer",
                 default="10m",
             ),
-            duration("command-timeout", "the command takes longer", default="1h"),
-            duration("ready-timeout", "a node is away for longer", default="10m"),
+            duration(
+                "command-timeout", "stop if the command takes longer", default="1h"
+            ),
+            duration(
+                "ready-timeout", "stop if a node is away for longer", default="10m"
+            ),
         ),
     ],
     program="behind --",
