@@ -75,6 +75,15 @@ async def test_a_pool_file_may_have_keys_in_any_case_and_empty_unknown_ones(
     assert ran.err == ""
 
 
+async def test_a_pool_file_may_have_the_identity_ttl_that_nomad_prints(scripted, run):
+    scripted.on("/v1/node/pool/gpu", Answer({}))
+    text = json.dumps({"Name": "gpu", "NodeIdentityTTL": "24h0m0s"})
+
+    ran = await run("node", "pool", "apply", "-", typed=text)
+
+    assert (ran.code, scripted.bodies("/v1/node/pool/gpu")[0]["Name"]) == (0, "gpu")
+
+
 @pytest.mark.parametrize(
     ("text", "said"),
     [

@@ -32,6 +32,8 @@ def read_pool(session: Session, path: str) -> NodePool:
 def _pool_sent(sent: dict[str, Any]) -> NodePool:
     if value_at(sent, "SchedulerConfiguration"):
         raise RequestError("'SchedulerConfiguration' is not supported")
+    # Nomad prints this key for every pool, and the API drops it too.
+    sent = {key: one for key, one in sent.items() if key.lower() != "nodeidentityttl"}
     return msgspec.convert(known_keys(sent, NodePool), NodePool)
 
 
