@@ -94,10 +94,14 @@ def rows_of(lines: list[str], separator: str) -> Iterator[Row]:
 
 def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
     reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True)
-    line = 1
+    line, is_spaced = 1, False
     try:
         for cells in reader:
-            width = _inner_width(cells, separator) if reader.line_num > line else 0
+            unquoted, _, _ = lines[line - 1].partition('"')
+            is_spaced = is_spaced or f"{separator} " in unquoted
+            width = 0
+            if reader.line_num > line:
+                width = _inner_width(cells, separator, is_spaced=is_spaced)
             yield Row(line, cells, inner_width=width)
             line = reader.line_num + 1
     except csv.Error as error:
@@ -107,12 +111,20 @@ def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
         ) from None
 
 
-def _inner_width(cells: list[str], separator: str) -> int:
-    widths = []
+def _inner_width(cells: list[str], separator: str, *, is_spaced: bool) -> int:
+    """Return `Row.inner_width`. `is_spaced` says that the rows have spaces behind separators."""
+
+    def width_of(line: str) -> int:
+        # In a note, a space follows each comma, as in "Berlin, Germany".
+        is_note = not (is_spaced or _IPV4.search(line))
+        punctuation = line.count(f"{separator} ") if is_note else 0
+        return line.count(separator) - punctuation + 1
+
+    widths: list[int] = []
     for position, cell in enumerate(cells):
         _, *later = re.split(r"[\r\n]", cell)
         if later:
-            widths += [one.count(separator) + 1 for one in later]
+            widths += map(width_of, later)
             # The cell's last line goes on with the rest of the row.
             widths[-1] += len(cells) - position - 1
     return max(widths, default=0)

@@ -428,12 +428,29 @@ def test_a_quote_inside_a_cell_is_text():
         'a,",x\nb,",y',
         'a,,"x\nb,",',
         '"a,,\nb,,19"',
+        'a, , "\nb, , "',
+        'a,,"\nb, 192.0.2.2, "',
     ],
 )
 def test_rows_between_two_stray_quotes_are_a_bad_row(rows, separator):
     bad, last = read(f"Name,IP,Note\n{rows}\nd,,x".replace(",", separator)).machines
 
     assert (bad.place, "stray quotes" in bad.error, last.name) == ("line 2", True, "d")
+
+
+@pytest.mark.parametrize("separator", ",;")
+@pytest.mark.parametrize(
+    "text",
+    [
+        'Name,Note\r\na,"Room 4\nBerlin, Germany"\r\n',
+        'Name,Note,IP\r\na,"Room 4\nBerlin, Germany",::1\r\n',
+        'Name,IP,Note\r\na,::1,"old, slow\nnew fan, disk, and cable"\r\n',
+    ],
+)
+def test_the_punctuation_of_a_note_of_several_lines_makes_no_rows(text, separator):
+    (machine,) = read(text.replace(",", separator)).machines
+
+    assert (machine.name, machine.error) == ("a", "")
 
 
 @pytest.mark.parametrize(
