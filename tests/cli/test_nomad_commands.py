@@ -287,7 +287,8 @@ def with_bytes(line, *words, typed="", **environment):
     ("flags", "typed", "method", "body"),
     [
         ("", "", "GET", None),
-        ("-X POST", '{"a": 1}', "POST", {"a": 1}),
+        ("", '{"a": 1}', "POST", {"a": 1}),
+        ("-X PUT", '{"a": 1}', "PUT", {"a": 1}),
         ("-X GET", '{"a": 1}', "GET", None),
         ("-X DELETE", "", "DELETE", None),
     ],
@@ -333,15 +334,6 @@ async def test_operator_api_exits_non_zero_on_http_errors_and_invalid_arguments(
     ran = await run(f"operator api {line}")
 
     assert (ran.code, ran.out, len(scripted.asked)) == (code, "", count)
-
-
-async def test_operator_api_takes_no_input_for_a_write_unless_told(scripted, run):
-    rest_of_a_loop = '{"Items": {"of": "another variable"}}\n'
-
-    ran = await run("operator api /v1/var/x", typed=rest_of_a_loop)
-
-    assert (ran.code, scripted.asked) == (1, [])
-    assert "-X GET" in ran.err
 
 
 async def test_operator_api_takes_the_token_to_no_other_server(scripted, run):

@@ -30,7 +30,7 @@ _HEADER: Final = re.compile(r"([\w-]+): *([ -~]*)", re.ASCII)
         one_of(
             "X",
             ("GET", "PUT", "POST", "DELETE"),
-            "the method; by default GET, which is refused if anything is piped in",
+            "the method; by default GET, or POST if a body is piped in",
         ),
         repeated("H", "a header, as 'Name: value'; may be given several times"),
         Flag("filter", "<expression>", "only the records that match"),
@@ -39,7 +39,7 @@ _HEADER: Final = re.compile(r"([\w-]+): *([ -~]*)", re.ASCII)
 async def _api(session: Session, client: Client, request: str) -> None:
     """Send a request to the HTTP API, and print the answer.
 
-    Standard input is the request's body, unless -X is GET.
+    Standard input is the request's body, unless -X is GET. Give -X GET in a loop that reads a list.
     """
     args = session.args
     path, _, query = request.partition("?")
@@ -61,15 +61,10 @@ async def _api(session: Session, client: Client, request: str) -> None:
     body = b""
     if args.X != "GET" and not session.console.is_typed_into:
         body = session.read_bytes(STANDARD_INPUT, BODY_BYTES_MAX + 1)
-    if body and not args.X:
-        # The input may be the rest of a shell loop's list, which must not turn a read into a write.
-        raise session.refuse(
-            "Standard input is not empty: -X POST sends it, and -X GET leaves it alone"
-        )
     if len(body) > BODY_BYTES_MAX:
         raise CommandError(f"The body is larger than {BODY_BYTES_MAX} bytes")
     answer = client.operator.request(
-        args.X or "GET",
+        args.X or ("POST" if body else "GET"),
         quote(path, safe="/%"),
         parameters=parameters,
         headers=headers,
