@@ -2,9 +2,9 @@
 
 import pytest
 
-from nodestate.model.command import SetRuleStanding
+from nodestate.model.command import SetRuleStanding, UpsertNodeRule
 from nodestate.model.holds import is_owner_name
-from nodestate.model.node_rule import Repair, Standing
+from nodestate.model.node_rule import NodeRule, Repair, Standing
 from nodestate.model.outcome import Accepted
 from tests.build import SECOND_NS, job_body
 from tests.fsm import ruling
@@ -339,3 +339,18 @@ async def test_the_history_has_the_changes_of_rules_and_of_their_budget(api):
         "disk",
         ["For"],
     )
+
+
+async def test_doctor_names_a_stored_rule_whose_filter_no_longer_compiles(api):
+    await add_nodes(api, 1)
+    tell(api, 1)
+    rule = NodeRule(name="old", condition="disk", filter=r'Meta.site == "caf\xe9"')
+    api.replica.apply(UpsertNodeRule(at_ns=api.clock.now_ns(), rule=rule))
+
+    answer = await api.get("/v1/status/doctor")
+
+    assert answer.status == 200
+    titles = {one["Check"]: one["Title"] for one in answer.json["Findings"]}
+    assert "rule old" in titles["rule-person"]
+    assert "is not UTF-8" in titles["rule-person"]
+    assert "unhealthy-nodes" in titles

@@ -13,6 +13,7 @@ from typing import Final
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import LIST_JOBS
+from nodestate.errors import RequestError
 from nodestate.fsm.conditions import heard_until_ns
 from nodestate.fsm.state import State
 from nodestate.jobspec.features import skipped_checks
@@ -88,7 +89,11 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
     filters = defaultdict[str, list[RuleFilter]](list)
     for rule in rules:
         yield
-        filters[rule.condition].append(RuleFilter(rule))
+        try:
+            filters[rule.condition].append(RuleFilter(rule))
+        except RequestError as error:  # another release has accepted the filter
+            findings.append(_of_invalid_filter(rule, error))
+            continue
         if rule.standing is Standing.SUSPENDED or (yield from has_work(state, rule)):
             findings += _of_rule(state, (yield from current_plan(state, rule, now_ns)))
         findings += yield from _of_unheard_alerts(state, rule, now_ns)
@@ -135,6 +140,17 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
             )
         )
     return findings
+
+
+def _of_invalid_filter(rule: NodeRule, error: RequestError) -> Finding:
+    return Finding(
+        check="rule-person",
+        severity=WARNING,
+        title=f"The node rule {rule.name} has an invalid filter: {error}",
+        advice="The rule neither closes nor opens a node. Mend its filter, and apply the rule"
+        " again. To see the rules:",
+        command="nodestate node rule list -json",
+    )
 
 
 def _of_unheard_alerts(
