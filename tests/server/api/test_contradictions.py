@@ -100,6 +100,7 @@ def refusals(allocation, deployment):
         ("GET", "/v1/history?kind=job&id=web&name=other", None, "name"),
         ("GET", "/v1/history?kind=job&id=web&prefix=o", None, "prefix"),
         ("GET", f"/v1/client/fs/cat/{allocation}?path=a&offset=5", None, "offset"),
+        ("GET", f"/v1/client/fs/stream/{allocation}?path=a&limit=5", None, "limit"),
         ("GET", f"/v1/client/allocation/{allocation}/checks?task=t", None, "task"),
     ]  # fmt: skip
 

@@ -72,6 +72,27 @@ async def test_a_reply_is_shown_as_json_and_an_error_has_its_status(site):
     assert (stat.status, cat.status, cat.text) == (404, 400, "escapes")
 
 
+@pytest.mark.parametrize(
+    ("what", "query", "dropped"),
+    [
+        ("logs", "path=x&task=app&type=stdout&origin=end&offset=7", "path"),
+        ("cat", "path=x&task=app&type=stdout&origin=start&offset=0&follow=true", "task"),
+        ("stat", "path=x&offset=7&limit=9", "limit"),
+    ],
+)  # fmt: skip
+async def test_parameters_that_go_keeps_from_an_earlier_read_of_files_are_dropped(
+    site, what, query, dropped
+):
+    site.agent.replies["FileSystem.Stat"] = {"Info": {}}
+    site.agent.streams["FileSystem.Logs"] = [{"Payload": b"a"}, None]
+    site.agent.streams["FileSystem.Stream"] = [{"Payload": b"a"}, None]
+
+    path = f"/v1/client/fs/{what}/{site.allocation}?{query}"
+    async with site.http.get(path) as answer:
+        assert answer.status == 200
+        assert dropped in " ".join(answer.headers.getall("X-Nodestate-Warning"))
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("prefix", ["/v1/allocation", "/v1/client/allocation"])
 async def test_check_results_are_at_both_of_nomads_paths(site, prefix):

@@ -38,7 +38,7 @@ from nodestate.model.job import Task
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
 from nodestate.model.text import parse_bool
-from nodestate.server.api.call import HttpCall, begin_read
+from nodestate.server.api.call import HttpCall, begin_read, no_effect
 from nodestate.server.api.endpoints.agent_proxy import agent_exec
 from nodestate.server.api.endpoints.agent_proxy.merged_logs import (
     HEARTBEAT,
@@ -489,16 +489,29 @@ def _position(call: HttpCall, *, follows: bool) -> dict[str, Any]:
     return {"Follow": follows, "Offset": _byte_count(call, "offset"), "Origin": origin}
 
 
+def _check_file_parameters(call: HttpCall, what: str) -> None:
+    """Warn of the parameters of other requests for files; refuse those that would narrow this one.
+
+    Go's package writes each request's parameters into its caller's `QueryOptions`. So a program
+    that keeps one `QueryOptions` sends the `path` of `Stat` with `Logs` too.
+    """
+    sends_content = what not in {"ls", "stat"}
+    for name, value in call.query.items():
+        is_of_files = any(name in taken for taken in _FILE_PARAMETERS.values())
+        is_empty = not value or parse_bool(value) is False
+        if not is_of_files or is_empty or name in _FILE_PARAMETERS[what]:
+            continue
+        if sends_content and name in {"offset", "limit"}:
+            raise RequestError(f"{what} takes no `{name}`")
+        call.warn(no_effect("parameter", name))
+
+
 async def ask_files(call: HttpCall) -> Reply:
     """Answer `/v1/client/fs/:what/:id`."""
     what, _, id_text = call.id_text.partition("/")
     if what not in _FILE_PARAMETERS:
         raise ProblemError(no_such_path(call.request.path))
-    for name, value in call.query.items():
-        is_of_files = any(name in taken for taken in _FILE_PARAMETERS.values())
-        is_empty = not value or parse_bool(value) is False
-        if is_of_files and not is_empty and name not in _FILE_PARAMETERS[what]:
-            raise RequestError(f"{what} takes no `{name}`")
+    _check_file_parameters(call, what)
     if what == "logs":
         return await _logs(call, await _allocation(call, id_text, READ_LOGS, READ_FS))
     if what == "merged-logs":
