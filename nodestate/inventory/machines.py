@@ -54,10 +54,6 @@ class MachineList(msgspec.Struct, kw_only=True):
     `Unauthorized`."""
     is_unended: bool = False
     """The file's last line has no line end, so the file may be cut off."""
-    is_like_google_sheets: bool = False
-    """The lines are separated by CRLF, and the last line has a value."""
-    unended_fields: list[str] = []
-    """If the last line has no line end: the fields that the last machine has from its last cell."""
     will_prune: bool = False
     """The list is read for `-prune`, so a row that lacks cells is a bad row."""
 

@@ -84,9 +84,7 @@ def _read_text(content: bytes, chosen: Chosen, told: MachineList) -> None:
         raise TextError("is empty")
     if not is_json(text):
         told.is_unended = not text.endswith(LINE_ENDS)
-        lines = lines_of(text)
-        told.is_like_google_sheets = "\r\n" in text and any(map(str.isalnum, lines[-1]))
-        _read_lines(lines, chosen, told)
+        _read_lines(lines_of(text), chosen, told)
         return
     if chosen:
         raise TextError("is JSON, so it takes no -column")

@@ -272,12 +272,6 @@ class _Table:
             is_unended = self._told.is_unended and row is rows[-1]
             if machine := self._machine(row, is_unended=is_unended):
                 self._add(row, machine)
-                if is_unended:
-                    self._told.unended_fields = [
-                        field
-                        for field in machine.fields
-                        if self._columns[field].position == len(row.cells) - 1
-                    ]
         for warning, lines in self._lines_by_warning.items():
             noun = "line" if len(lines) == 1 else "lines"
             self._told.warn(f"{noun} {some_of(lines)}: {warning}")

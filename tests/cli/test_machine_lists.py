@@ -205,51 +205,6 @@ async def test_a_list_that_is_cut_off_within_a_line_purges_nothing(api, run, fir
         assert (ran.code, [*nodes(api)]) == (1, ["web1", "web2", "web3"]), first[:end]
 
 
-GOOGLE_SHEETS = [
-    "Name,IP,Rack\r\na,::1,r1\r\nweb22,::22,r22",
-    "Name,IP\r\na,::1\r\nweb22,::22",
-    "IP,Name\r\n::1,a\r\n::22,web22",
-    'Name,Note\r\na,x\r\nweb22,"old, slow"',
-    "Name\r\na\r\nweb22",
-    "Rack,Name\r\nr1,a\r\n,web22",
-]
-
-
-@pytest.mark.parametrize("sheet", GOOGLE_SHEETS)
-async def test_a_list_from_google_sheets_prunes_only_if_its_last_row_is_whole(
-    api, run, sheet
-):
-    await run(IMPORT, typed=sheet)
-    await run("node register -external -name gone")
-    prune = f"{IMPORT} -yes -prune External==true"
-
-    for end in range(sheet.rindex("\n") + 2, len(sheet)):
-        ran = await run(prune, typed=sheet[:end])
-        assert (ran.code, "gone" in nodes(api)) == (1, True), sheet[:end]
-    ran = await run(prune, typed=sheet)
-
-    assert (ran.code, sorted(nodes(api))) == (0, ["a", "web22"])
-
-
-@pytest.mark.parametrize(
-    ("sheet", "code", "names"),
-    [
-        ("Name,Rack\r\na,r1\r\nnew,r2", 0, ["a", "new"]),
-        ("Name,Rack\r\na,r2", 0, ["a"]),
-        # The column is not stored, so nothing would show a cut in it.
-        ("Name,Password\r\na,hunt", 1, ["a", "gone"]),
-    ],
-)
-async def test_a_list_from_google_sheets_may_end_with_a_new_value(
-    api, run, sheet, code, names
-):
-    await run(IMPORT, typed="Name,Rack\na,r1\ngone,r1\n")
-
-    ran = await run(f"{IMPORT} -yes -prune External==true", typed=sheet)
-
-    assert (ran.code, sorted(nodes(api))) == (code, names)
-
-
 async def test_registering_an_ordinary_node_again_warns_of_removed_fields(run):
     an_id = "f7476465-4d6e-c0de-26d0-e383c49be941"
     line = f"node register -name a -id {an_id} -secret-id {an_id}"

@@ -140,7 +140,7 @@ async def _register(session: Session, client: Client) -> int:
         console.error(f"Warning: {warning}")
     unlisted = await find_unlisted(session, client, given, plan) if args.prune else []
     if unlisted and args.yes and not args.plan:
-        _check_list_is_whole(given, plan, unlisted)
+        _check_list_is_whole(given, len(unlisted))
     is_pruning_held = bool(unlisted and given.confirming_flags)
     if is_pruning_held:
         console.error(f"Nothing is purged until you give {given.confirming_flags}")
@@ -165,44 +165,21 @@ async def _register(session: Session, client: Client) -> int:
     return EXIT_OK if is_complete and not is_pruning_held else EXIT_FAILED
 
 
-def _check_list_is_whole(
-    given: MachineList, plan: RegisterPlan, unlisted: Sequence[Entry]
-) -> None:
+def _check_list_is_whole(given: MachineList, purge_count: int) -> None:
     """Refuse to purge, with nobody to see the plan, by a list that may be a failed download."""
     if given.is_one_word:
         doubt = "has only one word, so it may be a failed download"
         hint = "if that word is your only machine, give -column name=1"
-    elif given.is_unended and _may_be_cut(given, plan, unlisted):
+    elif given.is_unended:
         doubt = "has no line end after its last line, so it may be cut off"
         hint = "if the list is whole, add the line end"
     else:
         return
     raise CommandError(
-        f"The list {doubt}, and -prune would purge {counted(len(unlisted), 'node')}: "
+        f"The list {doubt}, and -prune would purge {counted(purge_count, 'node')}: "
         "nothing was changed",
         hint=hint,
     )
-
-
-def _may_be_cut(
-    given: MachineList, plan: RegisterPlan, unlisted: Sequence[Entry]
-) -> bool:
-    """Say whether a list without its last line end may be cut off.
-
-    Google Sheets saves every list so, with CRLF between the lines. A cut before the last cell makes
-    a bad row. A cut within that cell leaves only the start of a value that the cluster has.
-    """
-    if not (given.is_like_google_sheets and given.unended_fields):
-        return True
-    last = plan.changes[-1]
-    for field in given.unended_fields:
-        cell = last.machine.fields[field] or ""
-        stored = [last.known.registered.get(field, "")] if last.known else []
-        if field == NAME:
-            stored = [node[NAME] for node in unlisted]
-        if any(one != cell and one.startswith(cell) for one in stored):
-            return True
-    return False
 
 
 def _check_plan_flags(session: Session) -> None:
