@@ -84,6 +84,16 @@ async def test_a_purge_asks_first_with_the_nodes_status_and_work(
     assert served.bodies(PURGE) == []
 
 
+async def test_a_purge_counts_the_work_on_nomads_servers_too(served, run):
+    listed = [{"ClientStatus": one} for one in ("running", "complete")]
+    served.on(f"/v1/node/{NODE_ID}/drain", Answer("Invalid method", status=405))
+    served.on(f"/v1/node/{NODE_ID}/allocations", Answer(listed))
+
+    ran = await run("node purge f7476465", typed="n\n")
+
+    assert "and lose its 1 allocation?" in ran.out
+
+
 @pytest.mark.parametrize(
     ("status", "flags", "cas"),
     [("ready", "", "7"), ("down", "", "8"), ("down", "-cas 5", "5")],

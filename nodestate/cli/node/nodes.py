@@ -1,6 +1,7 @@
 """`node status`, `eligibility`, `evaluate`, `give-up`, `purge`."""
 
 from functools import partial
+from http import HTTPStatus
 
 from nodestate.cli.flags import Flag, free_text, one_of, repeated, switch
 from nodestate.cli.job.work import allocation_table
@@ -35,6 +36,7 @@ from nodestate.cli.terminal import (
 )
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Query, Read
+from nodestate.errors import ResponseError
 from nodestate.model.allocation import CLIENT_TERMINAL
 from nodestate.model.avoidance import why_passed_over
 from nodestate.model.conditions import SUBSYSTEM
@@ -575,6 +577,13 @@ async def _work_count(client: Client, node: Node) -> int:
     """
     if node.external:
         return 0
-    plan = await client.nodes.drain_view(node.id, DrainSpec(deadline=-1))
+    try:
+        plan = await client.nodes.drain_view(node.id, DrainSpec(deadline=-1))
+    except ResponseError as error:
+        if error.status != HTTPStatus.METHOD_NOT_ALLOWED:
+            raise
+        # Nomad's servers have no such plan.
+        listed = await client.nodes.allocations(node.id)
+        return sum(one.client_status not in CLIENT_TERMINAL for one in listed)
     groups = plan.groups or ()
     return sum(len(one.moving) + len(one.next) + len(one.waiting) for one in groups)
