@@ -67,7 +67,12 @@ async def test_a_version_that_was_deployed_is_scaled_without_a_question(site):
 
 
 @pytest.mark.parametrize(
-    "line", ["job scale -detach web 0", "job start -detach -yes web"]
+    "line",
+    [
+        "job scale -detach web 0",
+        "job scale -detach -yes web 4",
+        "job start -detach -yes web",
+    ],
 )
 async def test_a_count_of_zero_and_yes_ask_nothing(site, line):
     await fail(site, service("bad"))

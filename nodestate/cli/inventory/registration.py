@@ -83,7 +83,11 @@ def _allow_for_rate_limits(session: Session) -> None:
         Flag("datacenter", "<name>", "its datacenter (default dc1)"),
         Flag("class", "<name>", "its class", default="", may_be_empty=True),
         Flag("node-pool", "<name>", "its pool", default=""),
-        Flag("status", "<initializing|ready|down>", "its status; ready if unset"),
+        Flag(
+            "status",
+            "<initializing|ready|down>",
+            "its status; ready if unset; a known external node keeps its own",
+        ),
         Flag(
             "http-addr",
             "<host:port>",

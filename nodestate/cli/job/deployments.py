@@ -169,7 +169,7 @@ async def confirm_failed_version(session: Session, client: Client, job_id: str) 
 
     A script is not asked, as with Nomad: a refusal could keep it from adding capacity.
     """
-    if not session.console.is_interactive:
+    if session.args.yes or not session.console.is_interactive:
         return
     try:
         deployment = await client.jobs.deployment(job_id)

@@ -943,6 +943,7 @@ async def _follow_unless_detached(
             "for the scaling event",
             default="scaled by an operator",
         ),
+        switch("yes", "do not ask before a failed version is rolled out"),
     ],
     error_prefix="Error scaling job",
 )

@@ -40,8 +40,7 @@ async def _start(session: Session, client: Client, job: str) -> int:
             f'Job "{job_id}" is not stopped: it is {stopped.status}',
             hint="'nodestate job restart' restarts the tasks that run",
         )
-    if not session.args.yes:
-        await confirm_failed_version(session, client, job_id)
+    await confirm_failed_version(session, client, job_id)
     written = await _register_unstopped(client, found)
     if session.wrote_json(written):
         return EXIT_OK
