@@ -64,6 +64,26 @@ async def test_several_variable_files_are_stored_as_one_that_gives_the_same_job(
     assert (again["Priority"], again["Meta"]) == (3, {"s": "$${x} %{y} ${z}", "t": "a"})
 
 
+@pytest.mark.parametrize("line_end", ["\r\n", "\r"])
+async def test_a_variable_file_keeps_its_values_whatever_its_line_ends(
+    scripted, run, tmp_path, line_end
+):
+    scripted.on("/v1/jobs", Answer(REGISTERED))
+    text = 'variable "n" {}\nvariable "s" {}\n'
+    text += 'job "web" {\npriority = var.n\nmeta = { s = var.s }\n}\n'
+    (tmp_path / "web.nomad").write_text(text)
+    lines = ["# shared", "# by all", 's = "base"', "n = 2"]
+    (tmp_path / "a").write_bytes(line_end.join(lines).encode())
+    (tmp_path / "b").write_text("n = 3")
+
+    await run("job run -detach -var-file a -var-file b web.nomad")
+
+    [sent] = scripted.bodies("/v1/jobs")
+    (tmp_path / "kept").write_bytes(sent["Submission"]["Variables"].encode())
+    again = await output(run, "-var-file=kept", "web.nomad")
+    assert (again["Priority"], again["Meta"]) == (3, {"s": "base"})
+
+
 async def test_the_source_is_sent_with_the_variables_that_it_declares(
     scripted, run, tmp_path
 ):

@@ -108,7 +108,7 @@ def _parser() -> Lark:
 
 
 def _parse(source: Source, start: str, mode: Mode) -> Any:
-    source = _readable(source)
+    source = readable(source)
     scanner = Scanner(source, mode)
     parsing = _parser().parse_interactive("", start)
     tree: Any = None
@@ -120,7 +120,7 @@ def _parse(source: Source, start: str, mode: Mode) -> Any:
     return _Builder(scanner).build(tree)
 
 
-def _readable(source: Source) -> Source:
+def readable(source: Source) -> Source:
     """Return the source without byte-order mark, and with the line ends of Unix."""
     text = source.text.removeprefix(BYTE_ORDER_MARK).replace("\r\n", "\n")
     if "\n" not in text:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from nodestate.formats.texts import BYTE_ORDER_MARK
 from nodestate.languages.hcl.encodings import decode_json, encode_json
 from nodestate.languages.hcl.evaluator import Evaluator, check_labels, check_names
-from nodestate.languages.hcl.grammar import parse_body, parse_expression
+from nodestate.languages.hcl.grammar import parse_body, parse_expression, readable
 from nodestate.languages.hcl.syntax import (
     Argument,
     Block,
@@ -186,7 +186,7 @@ def joined_inputs(
 
 def _assignment_texts(source: Source) -> tuple[str, dict[str, str]]:
     """Split a variable file into what precedes its assignments, and each assignment in HCL."""
-    source = source._replace(text=source.text.removeprefix(BYTE_ORDER_MARK))
+    source = readable(source)  # the text in which the arguments have their spans
     if _is_json(source.text):
         values = decode_json(Budget(Span(source, 0, 1)), source.text)
         return "", {name: f"{name} = {_literal(values[name])}\n" for name in values}
