@@ -160,14 +160,17 @@ def _read(sent: Mapping[str, Any]) -> tuple[Any, list[_Unused]]:
             unused.append(_Unused(f"{place}.{key.name}", _why_needed(key.name, value)))
 
     read = respelled(sent, _keys_of(Job), "Job", note)
+    met_modes = set()
     for place, kind, block in _holders(read):
+        if block.get("ReadOnly") is True:  # a reader keeps any limit on writers
+            met_modes.add(f"{place}.AccessMode")
         for name in _IF_MALFORMED:
             if name in block and not _settle(kind, block, name):
                 fault = (
                     "" if name in _MAY_BE_DROPPED else "has a value of the wrong type"
                 )
                 unused.append(_Unused(f"{place}.{name}", fault))
-    return read, unused
+    return read, [_Unused(x.path) if x.path in met_modes else x for x in unused]
 
 
 def _unknown(place: str, written: str, value: Any, known: Keys) -> _Unused:

@@ -313,3 +313,19 @@ def test_a_secret_that_may_read_another_variable_is_refused(changes, said):
     found = in_task(Secrets=[secret | one for one in changes])
 
     assert [said in one for one in found] == [True] * bool(said)
+
+
+@pytest.mark.parametrize(
+    "mode",
+    ["single-node-reader-only", "multi-node-reader-only", "single-node-single-writer"],
+)
+@pytest.mark.parametrize("is_read_only", [True, False])
+def test_a_limit_on_writers_is_refused_only_for_a_volume_that_may_be_written(
+    mode, is_read_only
+):
+    volume = {"Type": "host", "AccessMode": mode, "ReadOnly": is_read_only}
+
+    [found] = in_group(Volumes={"data": volume})
+
+    assert "Volumes[data].AccessMode" in found
+    assert found.startswith("refused: ") != is_read_only
