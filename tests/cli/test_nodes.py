@@ -85,7 +85,7 @@ async def test_a_purge_asks_first_with_the_nodes_status_and_work(
 
 
 async def test_a_purge_counts_the_work_on_nomads_servers_too(served, run):
-    listed = [{"ClientStatus": one} for one in ("running", "complete")]
+    listed = [{"ID": one, "ClientStatus": one} for one in ("running", "complete")]
     served.on(f"/v1/node/{NODE_ID}/drain", Answer("Invalid method", status=405))
     served.on(f"/v1/node/{NODE_ID}/allocations", Answer(listed))
 
