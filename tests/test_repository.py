@@ -508,7 +508,13 @@ def test_each_class_that_a_client_returns_from_a_public_module_is_public():
 
 
 def packages():
-    return {path.parent.name for path in (ROOT / "nodestate").glob("*/__init__.py")}
+    """Return the packages, also those within the two that group others."""
+    source = ROOT / "nodestate"
+    return {
+        path.parent.relative_to(source)
+        for folder in (source, source / "server", source / "languages")
+        for path in folder.glob("*/__init__.py")
+    }
 
 
 def test_every_package_has_tests_of_its_own():

@@ -331,7 +331,7 @@ def test_a_signal_during_a_save_leaves_only_the_older_file(number):
 
 SIGNALLED_AT_SYNC = """
 import signal, sys
-from nodestate import portable
+from nodestate.system import portable
 from nodestate.__main__ import main
 
 syncs_left = int(sys.argv.pop(1))

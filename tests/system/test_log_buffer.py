@@ -155,7 +155,7 @@ def test_log_writes_do_not_block_after_the_exit_flush_has_timed_out(pipe, monkey
 CRASH = """
 import logging, os, sys, warnings
 import structlog
-from nodestate import log_buffer, logs
+from nodestate.system import log_buffer, logs
 
 log_buffer.BUFFERED_BYTES_MAX = 2000
 log_buffer.EXIT_WAIT_S_MAX = 900

@@ -169,7 +169,7 @@ def test_a_pool_that_cannot_start_leaves_no_thread_waiting(monkeypatch):
 
 WITHOUT_NEW_THREADS = """
 import os, signal, sys, threading
-from nodestate import server
+from nodestate.server import server
 from nodestate.config import sources
 
 start = server.Server.start
