@@ -94,6 +94,7 @@ def site(browser, tmp_path_factory):
             until(lambda: client.tasks.stats(placed[0].id))  # the agent is connected
             yield SimpleNamespace(
                 url=cluster.url,
+                client=client,
                 data=data,
                 audit=audit,
                 accessor=tokens["runner"].accessor_id,
@@ -172,6 +173,34 @@ def test_a_job_shows_its_description_and_links_and_runs_an_action(site, own_page
     expect(main(page)).to_contain_text("ended with exit code 3")
     page.reload()  # an address alone starts nothing
     expect(main(page)).to_contain_text("No command runs")
+
+
+def test_an_action_that_changes_while_it_is_shown_runs_only_after_a_new_consent(
+    site, own_page
+):
+    def register(word):
+        action = {"Name": "say", "Command": "echo", "Args": [word]}
+        task = script("exec sleep 300", Resources=SMALL, Actions=[action])
+        group = {"Name": "main", "Tasks": [task]}
+        site.client.jobs.register({"ID": "changing", "TaskGroups": [group]})
+
+    page = own_page
+    register("before")
+    page.goto(f"{site.url}/ui/jobs/changing")
+    sign_in(page, site.runner)
+    click(page, "button", "Run…")
+    command = page.get_by_role("textbox", name="Command")
+    expect(command).to_have_value("echo before")
+
+    register("after")  # updates the allocation in place
+
+    expect(command).to_have_value("echo after")
+    click(page, "button", "Start")
+    expect(main(page)).to_contain_text("No command runs")
+    click(page, "checkbox", "Run the changed command")
+    click(page, "button", "Start")
+    expect(screen(page)).to_contain_text("after")
+    assert_accessible(page)
 
 
 def test_a_shell_url_runs_nothing_by_itself_and_a_lost_socket_is_an_unknown_outcome(

@@ -27,7 +27,7 @@ export function Shell({ record }) {
     (one) => one.group === record.TaskGroup && one.task === task && one.name === name,
   );
   return action
-    ? html`<${Session} key=${action.key} record=${record} tasks=${[task]} action=${action} />`
+    ? html`<${Session} key="${task}/${name}" record=${record} tasks=${[task]} action=${action} />`
     : html`<p class="dim">This allocation has no such action.</p>`;
 }
 
@@ -46,7 +46,10 @@ function requestFor(record, task, action, words) {
 function Session({ record, tasks, action }) {
   const isUp = (name) => record.TaskStates?.[name]?.State === "running";
   const [task, setTask] = useState(tasks.find(isUp) ?? tasks[0]);
-  const [line, setLine] = useState(action?.line ?? SHELL);
+  const [typed, setTyped] = useState(SHELL);
+  // The servers run the action as it is now, and an in-place update can change it.
+  const line = action?.line ?? typed;
+  const [agreed, setAgreed] = useState(line);
   const [state, setState] = useState({ text: "No command runs." });
   const [isSpoken, setSpoken] = useState(false);
   const box = useRef();
@@ -55,6 +58,7 @@ function Session({ record, tasks, action }) {
   function start() {
     const { terminal } = own;
     const words = wordsOf(line);
+    setAgreed(line);
     terminal.reset();
     terminal.focus();
     own.hangUp = runCommand(terminal, { ...requestFor(record, task, action, words), onEnd });
@@ -86,6 +90,11 @@ function Session({ record, tasks, action }) {
     };
   }, []);
 
+  const renewal = html`
+    <label key=${line} class="checkbox is-closed">
+      <input type="checkbox" required />Run the changed command
+    </label>
+  `;
   return html`
     <form class="shell-command" onSubmit=${onSubmit}>
       <fieldset disabled=${state.isRunning}>
@@ -101,8 +110,9 @@ function Session({ record, tasks, action }) {
           autocapitalize="off"
           spellcheck=${false}
           value=${line}
-          onInput=${(event) => setLine(event.target.value)}
+          onInput=${(event) => setTyped(event.target.value)}
         />
+        ${action && line !== agreed && renewal}
       </fieldset>
       <button class="button ${state.isRunning ? "" : "main"}">
         ${state.isRunning ? "Hang up" : "Start"}
