@@ -159,9 +159,9 @@ def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
     expect(main(page)).to_contain_text("2 allocations must leave.Other nodes have room")
     enter(page, "new rack")
     problem = main(page).get_by_role("alert")
-    expect(problem).to_contain_text(re.compile("worker-00001.*2 of 3 draining"))
+    expect(problem).to_contain_text(re.compile("worker-00001.*2 of 3 began to drain"))
     click(page, "button", "Drain 3 nodes")
-    expect(page.get_by_role("status")).to_have_text("3 nodes are draining.")
+    expect(page.get_by_role("status")).to_have_text("3 nodes began to drain.")
     drained, left_alone = ("ineligible", True), ("eligible", False)
     assert states() == [drained, drained, left_alone, drained]
 

@@ -118,7 +118,7 @@ def test_a_form_on_several_nodes_names_and_changes_those_that_are_ticked_now(
     click(page, "checkbox", "I agree")
     click(page, "button", "Drain 4 nodes")
 
-    expect(page.get_by_role("status")).to_have_text("4 nodes are draining.")
+    expect(page.get_by_role("status")).to_have_text("4 nodes began to drain.")
     drained = [bool(nodes.read(node_id(number)).last_drain) for number in range(6)]
     assert drained == [False, False, True, True, True, True]
 
@@ -197,6 +197,18 @@ def test_a_down_node_is_closed_unless_somebody_has_just_closed_it(server, page):
     until(lambda: nodes.read(node.id).scheduling_eligibility == "eligible")
 
 
+def test_a_drain_that_completes_at_once_is_not_said_to_go_on(server, page):
+    server.client.agents.register_batch(make_fleet([0]))
+    page.goto(f"{server.url}/ui/clients/{node_id(0)}")
+    click(page, "button", "Drain…")
+    expect(form(page)).to_contain_text("Nothing has to move")
+
+    submit_button(page).click()
+
+    expect(page.get_by_role("status")).to_contain_text("example.net began to drain.")
+    until(lambda: not server.client.nodes.read(node_id(0)).drain)
+
+
 def test_nodes_are_drained_although_their_agents_keep_reporting(server, page):
     nodes = server.client.nodes
     server.client.agents.register_batch(make_fleet([0]))
@@ -214,7 +226,7 @@ def test_nodes_are_drained_although_their_agents_keep_reporting(server, page):
     page.route("**/drain?cas=*", report_first, times=1)
     click(page, "button", "Drain 1 node")
 
-    expect(page.get_by_role("status")).to_have_text("1 node is draining.")
+    expect(page.get_by_role("status")).to_have_text("1 node began to drain.")
     assert nodes.read(node_id(0)).last_drain
 
 
@@ -227,7 +239,7 @@ def test_a_node_that_a_drain_of_several_has_closed_opens_when_the_drain_is_stopp
     click(page, "button", "Drain 1…")
     page.get_by_label("Reason").fill("x" * 512)
     click(page, "button", "Drain 1 node")
-    expect(page.get_by_role("status")).to_have_text("1 node is draining.")
+    expect(page.get_by_role("status")).to_have_text("1 node began to drain.")
 
     page.goto(f"{server.url}/ui/clients/{node_id(0)}")
     click(page, "button", "Stop the drain…")

@@ -161,7 +161,7 @@ export function DrainForm({ node, onClose }) {
       obstacle=${node.isDraining && "It is draining already."}
       reasonHint="kernel upgrade"
       run=${(reason) => change(node, "drain", { DrainSpec: spec, Reason: reason })}
-      done="${node.name} is draining."
+      done="${node.name} began to drain."
       onClose=${onClose}
     >
       ${preview} ${fields}

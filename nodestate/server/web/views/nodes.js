@@ -197,7 +197,7 @@ const namesOf = (nodes, separator) => nodes.map((node) => node.name).join(separa
  * `choices` are those of `ActionForm`, without the nodes.
  */
 function ManyForm({ verb, done, batch, steps, consent, choices, children, ...props }) {
-  const { ticked, fields, reasonHint, onClose, onDone } = props;
+  const { ticked, fields, reasonHint, toast, onClose, onDone } = props;
   const { targets, leftOut, progress } = batch;
   const change = useNodeChange(targets);
   const [written, setWritten] = useState(0);
@@ -250,7 +250,7 @@ function ManyForm({ verb, done, batch, steps, consent, choices, children, ...pro
       obstacle=${!targets.length && `None of the selected nodes is left to ${verb.toLowerCase()}.`}
       reasonHint=${reasonHint}
       run=${run}
-      done="${all} ${targets.length === 1 ? "is" : "are"} ${done.at(-1)}."
+      done=${toast ?? `${all} ${targets.length === 1 ? "is" : "are"} ${done.at(-1)}.`}
       onClose=${close}
     >
       <div class="outcome" role="region" aria-label="What will happen" tabindex="0">
@@ -330,7 +330,8 @@ function DrainForm(props) {
   return html`
     <${ManyForm}
       verb="Drain"
-      done=${["ineligible", "draining"]}
+      done=${["ineligible", "began to drain"]}
+      toast="${plural(targets.length, "node")} began to drain."
       reasonHint="kernel upgrade"
       batch=${batch}
       steps=${steps}
