@@ -13,7 +13,7 @@ from typing import Final
 from cluster.checkers.raft import Judge
 from nodestate.raft.members import Configuration
 from nodestate.raft.rules import quorum_size
-from nodestate.replication.keyring import KEYRING_FILE, ciphers_in
+from nodestate.storage.encryption import KEYRING_FILE, ciphers_in
 from nodestate.testing.simulated.disk import MemoryDisk
 
 KEYS_KEPT: Final = "root keys are on the disks that need them"

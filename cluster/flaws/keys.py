@@ -9,9 +9,10 @@ from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import VARIABLES
 from nodestate.replication import keyring
 from nodestate.replication.administration import Administration
-from nodestate.replication.keyring import Cipher, Keyring
+from nodestate.replication.keyring import Keyring
 from nodestate.replication.leader_calls import KEYRING
 from nodestate.replication.replica import Replica
+from nodestate.storage.encryption import Cipher
 
 
 @flaw(KEYS_KEPT, VARIABLES)

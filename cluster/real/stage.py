@@ -42,7 +42,7 @@ from cluster.workload.clients import Clients
 from cluster.workload.variables import VariableClients
 from nodestate.local.probe import ASK_S, DOWN, Standing, open_session
 from nodestate.local.processes import Setting, lay_out, stop_all
-from nodestate.replication.keyring import KEYRING_FILE
+from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.testing.relay import Links, Relay
 from nodestate.testing.simulated.network import Direction, Hindrance
 from nodestate.wire.doctor import JOURNAL_LOST

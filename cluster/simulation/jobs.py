@@ -70,12 +70,12 @@ from nodestate.model.node_rule import (
 )
 from nodestate.model.outcome import CollectNow, IdempotencyKey, Refused
 from nodestate.model.service import ServiceInstance
-from nodestate.replication.keyring import Cipher
 from nodestate.server.api.endpoints import give_up
 from nodestate.server.calls import agents, services
 from nodestate.server.calls.caller import ask_leader
 from nodestate.server.calls.options import ReadOptions
 from nodestate.server.calls.waiting import wait_until_fresh
+from nodestate.storage.encryption import Cipher
 from nodestate.testing.simulated.stand_ins import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
 from nodestate.wire.problems import ProblemError

@@ -41,7 +41,7 @@ from nodestate.errors import (
 from nodestate.interfaces import Connection, ServerAddress
 from nodestate.raft.messages import Message, SnapshotChunk
 from nodestate.raft.rules import quorum_size
-from nodestate.replication.keyring import KEYRING_FILE
+from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.testing.simulated.network import Hindrance
 
 KILL_CALLBACKS_MAX: Final = 40

@@ -1,4 +1,4 @@
-"""The root keys that encrypt variables, and how every server gets them.
+"""How every server gets the root keys, with which `storage.encryption` encrypts variables.
 
 The keys are in the file `keyring` of each data directory, and never in the log or the state:
 a journal or a snapshot alone decrypts no variable. Servers send the keys to each other over
@@ -24,18 +24,10 @@ answer means that the offered keys are on the peer's disk. An empty offer only f
 """
 
 import asyncio
-import base64
-import hmac
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from contextlib import suppress
-from hashlib import sha256
 from typing import Final, NamedTuple
-from uuid import UUID
 
-import msgspec
-from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from structlog.stdlib import BoundLogger
 
 from nodestate.changes.watch import Watch, table_key
@@ -52,15 +44,11 @@ from nodestate.formats.texts import key_words
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import newest_root_key
 from nodestate.interfaces import Disk, StateView
-from nodestate.model.variable import Variable, VariableKey, variable_text
+from nodestate.model.variable import Variable
+from nodestate.storage.encryption import KEY_BYTES, KEYRING_FILE, Cipher, ciphers_in
 from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
-from nodestate.wire.variables import UNDECRYPTABLE, WITHOUT_KEY
+from nodestate.wire.variables import WITHOUT_KEY
 
-KEYRING_FILE: Final = "keyring"
-"""The file has one key on each line, in base64. Peers exchange keys in the same format."""
-ALGORITHM: Final = "aes256-gcm"
-KEY_BYTES: Final = 32
-NONCE_BYTES: Final = 12
 EXCHANGE_S_MAX: Final = 1.5
 """How long a peer may take to answer with its keys."""
 CHECK_S: Final = 1.0
@@ -75,12 +63,9 @@ KEY_MISSING: Final = (
     f"{WITHOUT_KEY} {{}}, which no server within reach has: add the "
     f"backup of the file '{KEYRING_FILE}' to that file in one server's data directory"
 )
-DAMAGED: Final = f"{UNDECRYPTABLE}: it was changed outside of the servers"
 NOT_STORED: Final = "the keys of variables cannot be stored"
 NOT_ERASED: Final = "removed root keys cannot be erased"
 NOT_REACHED: Final = "no answer"
-
-_ITEMS: Final = msgspec.json.Decoder(dict[str, str])
 
 AskPeer = Callable[..., Awaitable[bytes]]
 """Takes a peer's id, the offered keys and `deadline_s`; returns the peer's keys."""
@@ -122,40 +107,6 @@ class _SharedExchange:
     def __init__(self) -> None:
         self.ended = asyncio.Event()
         self.result: _Exchange | None = None
-
-
-class Cipher:
-    """One root key. A ciphertext decrypts only under its variable's namespace and path."""
-
-    def __init__(self, key: bytes) -> None:
-        self.key_id = str(UUID(bytes=sha256(b"id\0" + key).digest()[:16]))
-        self.line = base64.b64encode(key) + b"\n"
-        self._aead = AESGCM(key)
-        self._digest_key = sha256(b"digest\0" + key).digest()
-
-    def encrypt(self, key: VariableKey, items: dict[str, str]) -> Variable:
-        nonce = secrets.token_bytes(NONCE_BYTES)
-        associated_data = variable_text(key).encode()
-        plain = msgspec.json.encode(items)
-        ciphertext = nonce + self._aead.encrypt(nonce, plain, associated_data)
-        namespace, path = key
-        return Variable(
-            namespace=namespace, path=path, key_id=self.key_id, ciphertext=ciphertext
-        )
-
-    def decrypt(self, variable: Variable) -> dict[str, str]:
-        nonce = variable.ciphertext[:NONCE_BYTES]
-        encrypted = variable.ciphertext[NONCE_BYTES:]
-        associated_data = variable_text(variable.key).encode()
-        try:
-            plain = self._aead.decrypt(nonce, encrypted, associated_data)
-        except (InvalidTag, ValueError):
-            raise ProblemError(Problem(500, DAMAGED)) from None
-        return _ITEMS.decode(plain)
-
-    def digest(self, content: bytes) -> bytes:
-        """Return an HMAC of `content`: without the key, nobody can test guesses against it."""
-        return hmac.digest(self._digest_key, content, "sha256")
 
 
 class Keyring:
@@ -611,22 +562,3 @@ class Keyring:
 
 def _lines_of(ciphers: Iterable[Cipher]) -> bytes:
     return b"".join(one.line for one in ciphers)
-
-
-def ciphers_in(content: bytes, known: Iterable[Cipher] = ()) -> dict[str, Cipher]:
-    """Return the keys in a keyring's text by key id, skipping words that are not keys.
-
-    The `Cipher` objects in `known` are reused. That saves time, because each write of a
-    variable parses every server's keys.
-    """
-    by_line = {one.line: one for one in known}
-    ciphers = []
-    for word in key_words(content):
-        if cipher := by_line.get(word + b"\n"):
-            ciphers.append(cipher)
-            continue
-        with suppress(ValueError):
-            key = base64.b64decode(word, validate=True)
-            if len(key) == KEY_BYTES:
-                ciphers.append(Cipher(key))
-    return {one.key_id: one for one in ciphers}

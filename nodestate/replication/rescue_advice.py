@@ -5,8 +5,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.storage.applied import APPLIED_FILE
+from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.storage.journal import DURABLE_FILE, ShortJournalError
 from nodestate.storage.snapshot_format import parse_name
 

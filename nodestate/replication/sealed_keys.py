@@ -9,7 +9,8 @@ from typing import NamedTuple
 from nodestate.formats.sealing import seal
 from nodestate.fsm.state import State
 from nodestate.interfaces import SavedSnapshot
-from nodestate.replication.keyring import Cipher, Keyring
+from nodestate.replication.keyring import Keyring
+from nodestate.storage.encryption import Cipher
 
 
 class SnapshotWithKeys(NamedTuple):

@@ -16,9 +16,9 @@ import structlog
 from nodestate.errors import JournalError
 from nodestate.history import file as history
 from nodestate.interfaces import Disk
-from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.disk import SystemDisk
+from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.storage.identity import IDENTITY_FILE
 from nodestate.storage.journal import DURABLE_FILE, present_segments
 from nodestate.storage.snapshot_events import EVENT_FILE_NAME

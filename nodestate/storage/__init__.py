@@ -6,6 +6,7 @@
   directory.
 - `applied` records how far the server had applied the log before a restart.
 - `identity` records which server and which cluster the directory belongs to.
+- `encryption` encrypts variables, with the root keys in the directory's file `keyring`.
 - `disk` is the only module that writes the data directory. It does so through the descriptor in
   `directory`, and writes the journal on the thread in `writer`.
 - Commands read a running server's directory through `read_only`, without taking its lock.

@@ -71,7 +71,7 @@ from nodestate.model.settings import Preemption, SchedulerSettings, StateVersion
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, format_duration
 from nodestate.model.variable import Variable
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.replication.keyring import Cipher
+from nodestate.storage.encryption import Cipher
 from nodestate.takeover.keystore import decrypt, put_encrypted
 from nodestate.takeover.records import (
     Fields,

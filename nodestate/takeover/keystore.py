@@ -19,7 +19,7 @@ from nodestate.errors import SnapshotError, system_reason
 from nodestate.formats.texts import ascii_of
 from nodestate.fsm.state import State
 from nodestate.model.variable import RootKey, Variable
-from nodestate.replication.keyring import (
+from nodestate.storage.encryption import (
     KEY_BYTES,
     KEYRING_FILE,
     NONCE_BYTES,

@@ -18,7 +18,7 @@ from nodestate.fsm.state import State
 from nodestate.model.command import SERVER, RaiseVersion
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.replication.keyring import KEYRING_FILE, Cipher, ciphers_in
+from nodestate.storage.encryption import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.storage.snapshot_format import (
     MAGIC,
     OWN_FRAME_BYTES_MAX,

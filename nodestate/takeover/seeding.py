@@ -30,11 +30,11 @@ from nodestate.raft.members import (
 )
 from nodestate.raft.messages import Formation
 from nodestate.replication.formation import FIRST_TERM, first_entry
-from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.replication.peers import servers_of
 from nodestate.replication.wipes import RESCUED_FOLDER, clear_mark, is_wiped
 from nodestate.storage.directory import DIRECTORY_MODE
 from nodestate.storage.disk import LOCK_NAME, SystemDisk
+from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.storage.identity import IDENTITY_FILE, encode_identity
 from nodestate.storage.journal import Journal
 from nodestate.storage.snapshot_format import SnapshotMeta

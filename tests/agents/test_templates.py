@@ -23,7 +23,8 @@ from nodestate.agents.host.templates import (
 )
 from nodestate.client.messages import Reply
 from nodestate.errors import ResponseError
-from nodestate.replication.keyring import DAMAGED, KEY_MISSING
+from nodestate.replication.keyring import KEY_MISSING
+from nodestate.storage.encryption import DAMAGED
 from nodestate.wire.nodes import TaskTokens
 from tests.agents.assigned import ALLOCATION_ID, SECOND
 from tests.agents.cluster import FakeClient, unreachable

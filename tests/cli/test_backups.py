@@ -13,8 +13,8 @@ from nodestate.cli.terminal import Console
 from nodestate.client import Client, files
 from nodestate.errors import ResponseError
 from nodestate.fsm.state import State
-from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.storage import snapshots
+from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.takeover.keystore import read_keyring
 from tests.build import new_state
 from tests.cli.conftest import run_command

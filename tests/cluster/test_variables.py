@@ -13,7 +13,7 @@ import zstandard
 
 from nodestate.client import SyncClient
 from nodestate.local.processes import take_free_ports
-from nodestate.replication.keyring import KEYRING_FILE
+from nodestate.storage.encryption import KEYRING_FILE
 from tests.real_server import RealServer, running_server
 from tests.waiting import until
 

@@ -17,7 +17,7 @@ from nodestate.interfaces import ServerAddress
 from nodestate.model.acl import secret_digest
 from nodestate.model.command import AskOfMember
 from nodestate.model.outcome import IdempotencyKey
-from nodestate.replication.keyring import KEYRING_FILE
+from nodestate.storage.encryption import KEYRING_FILE
 from tests.build import NODE_ID, SECRET_ID, job_body, key, node_body
 from tests.fsm.entries import eligibility
 from tests.history.keeping import SHOWN_TABLES

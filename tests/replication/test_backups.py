@@ -30,9 +30,9 @@ from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import lay_out
 from nodestate.replication import backups as schedule
 from nodestate.replication.backups import RETRY_S, Backups
-from nodestate.replication.keyring import KEYRING_FILE, Cipher
 from nodestate.server import server
 from nodestate.storage import backups as directory
+from nodestate.storage.encryption import KEYRING_FILE, Cipher
 from nodestate.system.logs import LogFeed
 from nodestate.system.metrics import MetricsRegistry
 from tests.build import job_body, node_body

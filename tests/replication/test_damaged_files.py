@@ -13,7 +13,7 @@ import pytest
 from nodestate.errors import SnapshotError
 from nodestate.model.command import AbandonRestore, BeginRestore
 from nodestate.replication import keyring
-from nodestate.replication.keyring import KEYRING_FILE, ciphers_in
+from nodestate.storage.encryption import KEYRING_FILE, ciphers_in
 from nodestate.storage.snapshot_format import SnapshotScanner, parse_name
 from tests.replication.clusters import register, until, with_cluster
 from tests.replication.test_root_keys import first_variable

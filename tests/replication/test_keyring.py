@@ -9,8 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
-from nodestate.replication.keyring import KEYRING_FILE, Cipher, Keyring, Members
+from nodestate.replication.keyring import Keyring, Members
 from nodestate.storage.disk import SystemDisk
+from nodestate.storage.encryption import KEYRING_FILE, Cipher
 from nodestate.wire.problems import ProblemError
 from tests.fakes import FakeClock, FakeReplica, settle
 from tests.fsm.pooling import put_variable

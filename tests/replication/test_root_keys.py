@@ -17,7 +17,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Accepted
 from nodestate.replication import administration
-from nodestate.replication.keyring import KEYRING_FILE, Cipher, ciphers_in
+from nodestate.storage.encryption import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.wire.problems import ProblemError
 from tests.replication.clusters import on_leader, register, until, with_cluster
 from tests.replication.test_administration import add, all_vote, set_autopilot

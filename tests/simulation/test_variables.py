@@ -21,8 +21,9 @@ from cluster.workload.operations import (
 from nodestate.errors import RequestError
 from nodestate.raft.members import Configuration, MemberEntry
 from nodestate.replication.administration import Administration
-from nodestate.replication.keyring import KEYRING_FILE, Cipher, Keyring
+from nodestate.replication.keyring import Keyring
 from nodestate.server.leader import rekeying
+from nodestate.storage.encryption import KEYRING_FILE, Cipher
 from nodestate.testing.simulated.disk import MemoryDisk
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.replication.keyring import KEYRING_FILE
+from nodestate.storage.encryption import KEYRING_FILE
 from tests.compat import deviations
 from tests.compat.comparison import ANYTHING, Expected
 from tests.server.api.conftest import running_api

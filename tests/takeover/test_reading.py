@@ -16,7 +16,7 @@ import pytest
 from nodestate.errors import SnapshotError
 from nodestate.fsm.disconnects import restore_index
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.replication.keyring import KEYRING_FILE, Cipher
+from nodestate.storage.encryption import KEYRING_FILE, Cipher
 from nodestate.storage.snapshot_format import SnapshotEncoder, SnapshotMeta
 from nodestate.takeover import archive, records
 from nodestate.takeover.reading import INDEX_MARGIN, INDEX_MAX, read_snapshot

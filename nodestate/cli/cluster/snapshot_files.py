@@ -16,7 +16,7 @@ from nodestate.fsm.state import State
 from nodestate.model.secrets import REDACTED, SecretBytes, redacted
 from nodestate.model.text import nomad_name
 from nodestate.raft.members import MemberEntry, decode_image
-from nodestate.replication.keyring import Cipher
+from nodestate.storage.encryption import Cipher
 from nodestate.storage.snapshot_format import (
     OPENING_BYTES_MAX,
     OWN_FRAME_BYTES_MAX,

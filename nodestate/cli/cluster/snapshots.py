@@ -355,7 +355,7 @@ def _verify(session: Session, file: str) -> None:
     Shows what would be restored, and fails unless every variable can be
     decrypted.
     """
-    from nodestate.replication.keyring import ciphers_in  # noqa: PLC0415  slow to import
+    from nodestate.storage.encryption import ciphers_in  # noqa: PLC0415  slow to import
     from nodestate.storage.snapshots import find_misfit  # noqa: PLC0415  slow to import
     from nodestate.takeover.keystore import read_keyring  # noqa: PLC0415  slow to import
 

@@ -12,8 +12,9 @@ from nodestate.fsm.state import VARIABLES, State
 from nodestate.model.command import SERVER, Rekeyed, RekeyVariables
 from nodestate.model.outcome import Accepted
 from nodestate.model.variable import Variable
-from nodestate.replication.keyring import KEY_MISSING, Cipher, Keyring
+from nodestate.replication.keyring import KEY_MISSING, Keyring
 from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
+from nodestate.storage.encryption import Cipher
 from nodestate.wire.problems import ProblemError
 
 VARIABLES_PER_COMMAND_MAX: Final = 128

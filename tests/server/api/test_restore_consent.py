@@ -9,7 +9,7 @@ from nodestate.model.command import AddRestorePiece, FinishRestore
 from nodestate.model.holds import SHUTDOWN, with_holds
 from nodestate.model.node_rule import NodeRule
 from nodestate.model.versions import SAFE_RESTORES_VERSION
-from nodestate.replication.keyring import KEYRING_FILE
+from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.storage.snapshot_format import SnapshotMeta
 from tests.build import external_body, new_state, set_version
 from tests.fsm.saving import pieces_of

@@ -16,8 +16,8 @@ from nodestate.model.command import (
     RotateRootKey,
 )
 from nodestate.model.versions import SAFE_RESTORES_VERSION
-from nodestate.replication.keyring import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.server.leader import rekeying
+from nodestate.storage.encryption import KEYRING_FILE, Cipher, ciphers_in
 from tests.build import set_version
 from tests.fakes import settle
 from tests.fsm.pooling import put_variable

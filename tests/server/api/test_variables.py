@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.changes.watch import Waiter
-from nodestate.replication.keyring import KEYRING_FILE
 from nodestate.server.api import views
 from nodestate.server.api.request import fingerprint
+from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.wire.variables import UNDECRYPTABLE, WITHOUT_KEY
 from tests.fsm.pooling import put_variable
 from tests.server.api.guarding import KINDS, guard

@@ -35,7 +35,6 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Refused
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
-from nodestate.replication.keyring import Cipher, ciphers_in
 from nodestate.replication.sealed_keys import save_with_keys
 from nodestate.server.api import call as api_call, request
 from nodestate.server.api.call import HttpBackend, HttpCall, index_line
@@ -71,6 +70,7 @@ from nodestate.server.calls.authorization import make_current
 from nodestate.server.calls.permissions import MANAGEMENT, OPERATOR_SNAPSHOT_SAVE
 from nodestate.server.calls.problems import refused
 from nodestate.server.calls.waiting import wait_until_linearizable, wait_until_recovered
+from nodestate.storage.encryption import Cipher, ciphers_in
 from nodestate.storage.snapshot_format import KeyInserter
 from nodestate.wire.operator import NOT_CONSENTED
 from nodestate.wire.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError

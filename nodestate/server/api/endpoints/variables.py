@@ -38,7 +38,6 @@ from nodestate.model.variable import (
     Variable,
     VariableKey,
 )
-from nodestate.replication.keyring import ALGORITHM, Cipher
 from nodestate.server.api import locks, request, views
 from nodestate.server.api.call import (
     HttpCall,
@@ -77,6 +76,7 @@ from nodestate.server.calls.permissions import (
     of_some_variable,
 )
 from nodestate.server.calls.waiting import wait_for_news, wait_until_fresh
+from nodestate.storage.encryption import ALGORITHM, Cipher
 from nodestate.wire.problems import Problem, ProblemError
 from nodestate.wire.variables import (
     LockSent,
