@@ -28,7 +28,7 @@ Read these first. They follow one request to drain a node; paths are inside this
 5. PySyncObj's apply loop hands the entry to the replica, through `raft/pysyncobj.py`.
 6. `apply` in `fsm/machine.py` calls the command's rule, and writes the events to the tables.
 7. `decide_set_drain` in `fsm/drains.py` is the rule: it starts, updates or cancels the drain.
-8. `Watch.wake` in `changes/watch.py` wakes the blocking queries for the node.
+8. `Watch.wake` in `watches/watch.py` wakes the blocking queries for the node.
 9. `Drainer` in `server/leader/drainer.py` moves the node's allocations, and completes the drain.
    `planning/drains.py` decides which allocations move next.
 

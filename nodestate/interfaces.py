@@ -15,11 +15,11 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from nodestate.changes.observers import Observer
 from nodestate.fsm.state import State
 from nodestate.model.command import Command
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import IdempotencyKey, Outcome
+from nodestate.watches.observers import Observer
 
 T = TypeVar("T")
 

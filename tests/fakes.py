@@ -15,9 +15,6 @@ import pytest
 import structlog
 
 from nodestate import __version__
-from nodestate.changes.event_buffer import EventBuffer, attribution_of
-from nodestate.changes.observers import Observers
-from nodestate.changes.watch import Watch
 from nodestate.errors import BehindError, NoLeaderError, RequestError
 from nodestate.fsm import machine
 from nodestate.history.recorder import HISTORY_KEY
@@ -41,6 +38,9 @@ from nodestate.model.versions import (
     is_live,
     without_newer_fields,
 )
+from nodestate.watches.event_buffer import EventBuffer, attribution_of
+from nodestate.watches.observers import Observers
+from nodestate.watches.watch import Watch
 from tests.build import new_state
 
 START_NS = 1_700_000_000_000_000_000

@@ -11,8 +11,6 @@ from cluster.checkers.watches import CUT_OFF
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
 from cluster.simulation.consumers import EVENTS
 from cluster.simulation.travellers import OUTAGES, PAST
-from nodestate.changes.event_buffer import EventBuffer
-from nodestate.changes.watch import Watch
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm import machine, registry
 from nodestate.fsm.state import NODES
@@ -25,6 +23,8 @@ from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica, StatusCache
 from nodestate.server.api.call import HttpCall
 from nodestate.server.calls import waiting
+from nodestate.watches.event_buffer import EventBuffer
+from nodestate.watches.watch import Watch
 
 
 @flaw(EXACTLY_ONCE, "all", 80)

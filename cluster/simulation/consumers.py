@@ -16,12 +16,12 @@ import msgspec
 from cluster.checkers.raft import NO_SURPRISE, Violation
 from cluster.simulation.sender import DirectCall
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
-from nodestate.changes.event_buffer import Recorded
 from nodestate.errors import NoLeaderError
 from nodestate.model.event import Event, StateRestored
 from nodestate.server.api.endpoints import events
 from nodestate.server.api.event_lines import NOTHING, EventLines, select
 from nodestate.server.api.replies import EndlessReply
+from nodestate.watches.event_buffer import Recorded
 
 EVENTS: Final = "every event once, in order, or a gap is told"
 TOPICS: Final = ((), ("Node",))

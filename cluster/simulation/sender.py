@@ -38,7 +38,6 @@ from cluster.simulation.servers import (
 )
 from cluster.workload.clients import Reply, Request
 from cluster.workload.variables import Answered, answer_of
-from nodestate.changes.watch import record_key, table_key
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import NODES, State
 from nodestate.model import command as commands
@@ -64,6 +63,7 @@ from nodestate.server.calls.options import ReadOptions
 from nodestate.server.calls.problems import problem_of
 from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.loop import START_NS
+from nodestate.watches.watch import record_key, table_key
 from nodestate.wire.problems import ProblemError
 
 T = TypeVar("T")

@@ -23,7 +23,6 @@ from cluster.inside.applying import ApplyDelay
 from cluster.simulation.aims import Aims, HeldProposer
 from cluster.simulation.quiet import QuietLogger, UnreadMetrics
 from cluster.stage import names_of
-from nodestate.changes.watch import Watch
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import NODES, State
@@ -55,6 +54,7 @@ from nodestate.testing.simulated.stand_ins import (
     SimulatedClock,
     SimulatedSpawner,
 )
+from nodestate.watches.watch import Watch
 
 FIRST_PORT: Final = 4001
 FIRST_HTTP_PORT: Final = 5001

@@ -18,8 +18,6 @@ from zlib import crc32
 
 from structlog.typing import FilteringBoundLogger
 
-from nodestate.changes.event_buffer import Attribution
-from nodestate.changes.watch import WatchKey
 from nodestate.clock import Clock, Pace, Wakeup, give_way, in_slices, wait_or_set
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
@@ -44,6 +42,8 @@ from nodestate.model.command import (
     FinishRestore,
 )
 from nodestate.model.text import NANOSECONDS
+from nodestate.watches.event_buffer import Attribution
+from nodestate.watches.watch import WatchKey
 
 HISTORY_KEY: Final[WatchKey] = ("history",)
 """The watch key that is touched whenever entries were applied."""

@@ -30,7 +30,6 @@ from typing import Final, NamedTuple
 
 from structlog.stdlib import BoundLogger
 
-from nodestate.changes.watch import Watch, table_key
 from nodestate.clock import Clock, give_way
 from nodestate.errors import (
     JournalError,
@@ -46,6 +45,7 @@ from nodestate.fsm.variables import newest_root_key
 from nodestate.interfaces import Disk, StateView
 from nodestate.model.variable import Variable
 from nodestate.storage.encryption import KEY_BYTES, KEYRING_FILE, Cipher, ciphers_in
+from nodestate.watches.watch import Watch, table_key
 from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 from nodestate.wire.variables import WITHOUT_KEY
 

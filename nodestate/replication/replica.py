@@ -16,9 +16,6 @@ from typing import Final
 
 import structlog
 
-from nodestate.changes.event_buffer import EventBuffer, attribution_of
-from nodestate.changes.observers import Observer, Observers
-from nodestate.changes.watch import Watch, WatchKey
 from nodestate.clock import Clock, IdSource, Timer, Wakeup, give_way
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, NodestateError, NoLeaderError
@@ -99,6 +96,9 @@ from nodestate.storage.records import LogBase
 from nodestate.storage.snapshot_events import EventFile
 from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.storage.snapshots import SnapshotInfo, SnapshotStore, release
+from nodestate.watches.event_buffer import EventBuffer, attribution_of
+from nodestate.watches.observers import Observer, Observers
+from nodestate.watches.watch import Watch, WatchKey
 from nodestate.wire.doctor import EMPTY_ADVICE
 
 STATUS_S_MAX: Final = 0.01

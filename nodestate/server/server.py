@@ -20,7 +20,6 @@ import structlog
 import uvloop
 
 from nodestate import __version__, errors
-from nodestate.changes.watch import Watch
 from nodestate.clock import Clock, IdSource, SystemClock, SystemIdSource
 from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warning_about_container, warnings_about_loopback
@@ -66,6 +65,7 @@ from nodestate.system import metrics as nodestate_metrics, systemd
 from nodestate.system.logs import LogFeed, configure_logging
 from nodestate.system.portable import GC_THRESHOLDS, allow_open_files, started_pool
 from nodestate.tls.contexts import PeerTls
+from nodestate.watches.watch import Watch
 from nodestate.wire.doctor import ACCESS_ADVICE, is_access_denied
 
 EXIT_OK: Final = 0

@@ -6,12 +6,6 @@ from typing import Final
 import msgspec
 import structlog
 
-from nodestate.changes.event_buffer import (
-    EventBuffer,
-    Recorded,
-    decode_entry,
-    encode_entry,
-)
 from nodestate.clock import Clock, Pace
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.interfaces import Disk
@@ -22,6 +16,12 @@ from nodestate.storage.snapshot_format import (
     SnapshotMeta,
     SnapshotScanner,
     decode_frame,
+)
+from nodestate.watches.event_buffer import (
+    EventBuffer,
+    Recorded,
+    decode_entry,
+    encode_entry,
 )
 
 EVENT_FILE_NAME: Final = "events"

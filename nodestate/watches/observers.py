@@ -11,9 +11,9 @@ from typing import Protocol
 
 from structlog.stdlib import BoundLogger
 
-from nodestate.changes.watch import Watch
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Change
+from nodestate.watches.watch import Watch
 
 
 class Observer(Protocol):

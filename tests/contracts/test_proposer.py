@@ -7,7 +7,6 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from nodestate.changes.watch import record_key
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import EvaluateNode, SetEligibility
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, NodeKey
@@ -19,6 +18,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.replication.replica import STATUS_S_MAX
+from nodestate.watches.watch import record_key
 from tests.contracts.servers import DEADLINE_S, on_both
 
 KEY = NodeKey("n1")

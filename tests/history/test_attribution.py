@@ -2,8 +2,8 @@
 
 import pytest
 
-from nodestate.changes.event_buffer import attribution_of
 from nodestate.model.command import AgentReport, ReportAllocations
+from nodestate.watches.event_buffer import attribution_of
 from tests.build import id_of, key, new_state, node
 
 

@@ -11,7 +11,6 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from nodestate.changes.event_buffer import Attribution
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.history import chunks, recorder
@@ -20,6 +19,7 @@ from nodestate.history.patches import WHOLE_EVERY, Undoing
 from nodestate.history.reading import Wanted, When, reading
 from nodestate.model.command import Rekeyed, RekeyVariables, RotateRootKey
 from nodestate.model.secrets import holds_secrets
+from nodestate.watches.event_buffer import Attribution
 from tests.build import key, new_state
 from tests.fakes import FakeClock, settle
 from tests.fsm.entries import START_NS, drain, eligibility, register, registration

@@ -6,12 +6,12 @@ import errno
 
 import pytest
 
-from nodestate.changes.event_buffer import EventBuffer
 from nodestate.model.event import NodePurged
 from nodestate.model.node import Node, NodeKey
 from nodestate.storage import snapshot_events
 from nodestate.storage.snapshot_events import EVENT_FILE_NAME, EventFile
 from nodestate.storage.snapshot_format import SnapshotMeta
+from nodestate.watches.event_buffer import EventBuffer
 from tests.fakes import FakeClock
 from tests.replication.fakes import RecordingLogger
 

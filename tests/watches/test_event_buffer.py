@@ -4,14 +4,6 @@ from typing import get_args
 
 import pytest
 
-from nodestate.changes.event_buffer import (
-    SIFTED_EVENTS_MIN,
-    UNTOLD,
-    EventBuffer,
-    Gap,
-    decode_entry,
-    encode_entry,
-)
 from nodestate.formats.secret import Secret
 from nodestate.model.acl import ACLToken
 from nodestate.model.allocation import Allocation
@@ -27,6 +19,14 @@ from nodestate.model.event import (
 )
 from nodestate.model.job import Job
 from nodestate.model.node import Node, NodeKey
+from nodestate.watches.event_buffer import (
+    SIFTED_EVENTS_MIN,
+    UNTOLD,
+    EventBuffer,
+    Gap,
+    decode_entry,
+    encode_entry,
+)
 
 KEY = NodeKey("a" * 32)
 PURGED = NodePurged(KEY, Node(name="alpha"))

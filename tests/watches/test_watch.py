@@ -7,7 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from nodestate.changes.watch import (
+from nodestate.clock import SystemClock
+from nodestate.watches.watch import (
     WOKEN_PER_TURN_MAX,
     Watch,
     is_prefix_key,
@@ -15,7 +16,6 @@ from nodestate.changes.watch import (
     record_key,
     table_key,
 )
-from nodestate.clock import SystemClock
 from tests.fakes import settle
 
 

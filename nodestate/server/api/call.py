@@ -20,8 +20,6 @@ from multidict import istr
 from typing_extensions import override
 
 from nodestate.acl.permissions import Identity
-from nodestate.changes.observers import Observer
-from nodestate.changes.watch import WatchKey
 from nodestate.clock import take_turn
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.acl import permit_of
@@ -85,6 +83,8 @@ from nodestate.server.calls.waiting import (
     wait_until_past,
 )
 from nodestate.tls.contexts import Holder, holder_of
+from nodestate.watches.observers import Observer
+from nodestate.watches.watch import WatchKey
 from nodestate.wire.nodes import REQUIRE_LEADER_HEADER
 from nodestate.wire.problems import Problem, ProblemError
 

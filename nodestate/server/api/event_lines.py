@@ -10,7 +10,6 @@ import msgspec
 from nodestate.acl.namespace_ages import NamespaceAges
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import READ_JOB
-from nodestate.changes.event_buffer import Gap, Recorded
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import availability
 from nodestate.fsm.state import State
@@ -32,6 +31,7 @@ from nodestate.server.api.view import Topic, View
 from nodestate.server.api.views import VIEWS
 from nodestate.server.calls.options import ALL_NAMESPACES
 from nodestate.server.calls.permissions import Need
+from nodestate.watches.event_buffer import Gap, Recorded
 from nodestate.wire import ABSENT
 from nodestate.wire.events import EntryDetails, EventsStreamed, GapShown, StreamedEvent
 

@@ -11,7 +11,6 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Any
 
-from nodestate.changes.watch import WatchKey
 from nodestate.clock import Pace, take_turn
 from nodestate.server.api.lists import SLICE_NODES, Selection
 from nodestate.server.api.sharing import SharedWork
@@ -20,6 +19,7 @@ from nodestate.server.calls.caller import Caller
 from nodestate.server.calls.changes import Changed
 from nodestate.server.calls.options import ReadOptions
 from nodestate.server.calls.waiting import wait_until
+from nodestate.watches.watch import WatchKey
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,6 @@ from weakref import WeakValueDictionary
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.changes.watch import WatchKey, prefix_key, table_key
 from nodestate.clock import Clock, Pace, in_slices, take_turn
 from nodestate.fsm.indexes import ByCreation
 from nodestate.fsm.state import ALLOCATIONS, State
@@ -33,6 +32,7 @@ from nodestate.server.api.shapes import (
 from nodestate.server.api.sharing import SharedLists
 from nodestate.server.api.view import IsSeen, Rows, View
 from nodestate.server.calls.options import ALL_NAMESPACES
+from nodestate.watches.watch import WatchKey, prefix_key, table_key
 
 SLICE_NODES: Final = 128
 """Records that are handled between two checks whether to yield to the event loop."""

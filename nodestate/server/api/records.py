@@ -10,7 +10,6 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB, Capability
-from nodestate.changes.watch import record_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.keys import job_allocations_key, job_evaluations_key
 from nodestate.fsm.state import State
@@ -26,6 +25,7 @@ from nodestate.server.api.lists import Creation, Selection
 from nodestate.server.api.route import flag
 from nodestate.server.calls.authorization import authorize_if
 from nodestate.server.calls.options import Query, ReadOptions
+from nodestate.watches.watch import record_key
 from nodestate.wire.problems import Problem, ProblemError
 
 R = TypeVar("R", Allocation, Evaluation, Deployment)

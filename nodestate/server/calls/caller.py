@@ -22,9 +22,6 @@ from nodestate.acl.permissions import (
     nodes_with_secret,
 )
 from nodestate.acl.policies import Capability
-from nodestate.changes.event_buffer import EventBuffer
-from nodestate.changes.observers import Observer
-from nodestate.changes.watch import Watch, WatchKey, record_key, table_key
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
@@ -100,6 +97,9 @@ from nodestate.server.calls.problems import (
 )
 from nodestate.system.logs import LogFeed
 from nodestate.system.metrics import MetricsRegistry
+from nodestate.watches.event_buffer import EventBuffer
+from nodestate.watches.observers import Observer
+from nodestate.watches.watch import Watch, WatchKey, record_key, table_key
 from nodestate.wire.nodes import ServerListed
 from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 

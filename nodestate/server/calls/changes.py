@@ -20,15 +20,6 @@ from typing import Any, Final, NamedTuple
 
 from typing_extensions import override
 
-from nodestate.changes.event_buffer import EventBuffer
-from nodestate.changes.observers import Observer
-from nodestate.changes.watch import (
-    Watch,
-    WatchKey,
-    is_prefix_key,
-    record_key,
-    table_key,
-)
 from nodestate.clock import IdSource
 from nodestate.fsm.keys import instance_keys, service_key, service_names_key
 from nodestate.fsm.state import (
@@ -45,6 +36,15 @@ from nodestate.model.node import NodeKey
 from nodestate.model.service import ServiceInstance
 from nodestate.model.variable import variable_text
 from nodestate.server.calls.options import ALL_NAMESPACES
+from nodestate.watches.event_buffer import EventBuffer
+from nodestate.watches.observers import Observer
+from nodestate.watches.watch import (
+    Watch,
+    WatchKey,
+    is_prefix_key,
+    record_key,
+    table_key,
+)
 
 # By table
 

@@ -1,12 +1,12 @@
 """The indexes of reads of variables, and the changes that end their blocking queries."""
 
 from nodestate.acl.policies import VARIABLE_LIST
-from nodestate.changes.watch import prefix_key, record_key
 from nodestate.fsm.state import VARIABLES, State
 from nodestate.model.variable import VariableKey, variable_text
 from nodestate.server.calls.caller import Caller
 from nodestate.server.calls.changes import Interest
 from nodestate.server.calls.options import ALL_NAMESPACES
+from nodestate.watches.watch import prefix_key, record_key
 
 
 def table_index(state: State) -> int:

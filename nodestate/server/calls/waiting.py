@@ -7,7 +7,6 @@ write between two of these steps would not wake the read.
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-from nodestate.changes.watch import WatchKey
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import (
     BehindError,
@@ -20,6 +19,7 @@ from nodestate.server.calls.caller import Backend, Caller, client_of
 from nodestate.server.calls.changes import Interest
 from nodestate.server.calls.options import ReadOptions
 from nodestate.server.calls.problems import NOT_CAUGHT_UP, NOT_RECOVERED, too_many
+from nodestate.watches.watch import WatchKey
 from nodestate.wire.problems import NO_LEADER, ProblemError
 
 JITTER_PART: Final = 16

@@ -7,7 +7,6 @@ from typing import Final
 import msgspec
 from structlog.typing import FilteringBoundLogger
 
-from nodestate.changes.watch import Waiter, Watch, table_key
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.state import SETTINGS
@@ -64,6 +63,7 @@ from nodestate.server.leader.statuses import StatusWriter
 from nodestate.server.leader.symptoms import SymptomWatcher
 from nodestate.server.leader.term import LeaderTerm
 from nodestate.system.metrics import FAILING_SERVICES, SET_ASIDE_RECORDS
+from nodestate.watches.watch import Waiter, Watch, table_key
 
 NOT_LEADER: Final = "failed to reset heartbeat since server is not leader"
 

@@ -8,7 +8,6 @@ from typing import ClassVar, Final
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
 
-from nodestate.changes.watch import Waiter, Watch, table_key
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
@@ -21,6 +20,7 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Subject
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.server.leader.guard import ServiceGuard
+from nodestate.watches.watch import Waiter, Watch, table_key
 
 IDLE_S_MAX: Final = 60.0
 """How long a service with nothing to do sleeps, unless it is woken."""

@@ -15,7 +15,6 @@ from nodestate.acl.agent_rules import rules_for_agent
 from nodestate.acl.permissions import Permissions, nodes_with_secret, policy_names
 from nodestate.acl.policies import VARIABLE_LIST, VARIABLE_READ, Policy
 from nodestate.acl.tasks import Signer, claims_of, signer_of
-from nodestate.changes.watch import WatchKey, record_key, table_key
 from nodestate.clock import Pace
 from nodestate.errors import (
     NoLeaderError,
@@ -97,6 +96,7 @@ from nodestate.server.rpc.admissions import admit_caller
 from nodestate.server.rpc.agent_allocation import for_agent
 from nodestate.server.rpc.call import RpcCall
 from nodestate.server.rpc.pages import Paging, page_of
+from nodestate.watches.watch import WatchKey, record_key, table_key
 from nodestate.wire.node_shapes import FilteredNode, full_node, node_stub
 from nodestate.wire.nodes import (
     DrainSpec,

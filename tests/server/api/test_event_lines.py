@@ -10,7 +10,6 @@ import pytest
 
 from nodestate.acl.permissions import MANAGEMENT, Permissions
 from nodestate.acl.policies import parse_policy
-from nodestate.changes.event_buffer import UNTOLD, Recorded, decode_entry, encode_entry
 from nodestate.errors import RequestError
 from nodestate.formats.secret import Secret
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
@@ -76,6 +75,7 @@ from nodestate.server.api.event_lines import (
     select,
     streamed,
 )
+from nodestate.watches.event_buffer import UNTOLD, Recorded, decode_entry, encode_entry
 from tests.build import new_state
 from tests.rows import assert_rows
 
@@ -407,7 +407,7 @@ def test_every_event_type_has_a_topic_or_is_listed_as_untold():
 
     assert_rows(
         "a Topic in nodestate/server/api/views.py (or, if the stream must not show it, "
-        "UNTOLD in nodestate/changes/event_buffer.py)",
+        "UNTOLD in nodestate/watches/event_buffer.py)",
         told | UNTOLD | {StateRestored},
         "the union Event in nodestate/model/event.py",
         get_args(Event),

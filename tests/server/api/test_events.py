@@ -5,12 +5,6 @@ import asyncio
 import msgspec
 import pytest
 
-from nodestate.changes.event_buffer import (
-    Recorded,
-    StoredEvents,
-    decode_entry,
-    encode_entry,
-)
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.event import StateRestored
 from nodestate.model.text import Timestamp, format_rfc3339
@@ -25,6 +19,12 @@ from nodestate.server.api.endpoints.events import (
     TOO_SLOW,
 )
 from nodestate.server.calls.waiting import JITTER_PART
+from nodestate.watches.event_buffer import (
+    Recorded,
+    StoredEvents,
+    decode_entry,
+    encode_entry,
+)
 from tests.build import node_body
 from tests.fsm.acls import (
     change_token,

@@ -8,7 +8,6 @@ from urllib.parse import urlencode
 
 import pytest
 
-from nodestate.changes import watch
 from nodestate.languages.query import expressions
 from nodestate.languages.query.filters import Filter
 from nodestate.model.node_rule import NodeRule
@@ -18,6 +17,7 @@ from nodestate.server.api.list_changes import ListChanges
 from nodestate.server.api.lists import SLICE_NODES
 from nodestate.server.api.replies import Reply
 from nodestate.server.calls.rule_filters import matching_keys
+from nodestate.watches import watch
 from tests.fakes import settle
 from tests.server.api.following import RACK_1, Cache, nodes_path, put_node, register
 

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.changes.watch import table_key
 from nodestate.fsm.state import NODES, VARIABLES
 from nodestate.fsm.tables import Change
 from nodestate.model.node import OWN_BUILD, Node
@@ -16,6 +15,7 @@ from nodestate.server.api.call import HttpBackend
 from nodestate.server.api.lists import Selection
 from nodestate.server.calls.changes import ChangeLogs, Feeds, Interest, RecentChanges
 from nodestate.server.calls.forgotten import ForgottenNodes
+from nodestate.watches.watch import table_key
 from tests.build import id_of, key
 from tests.fsm.states import full_state
 from tests.server.api.following import (

@@ -9,10 +9,10 @@ from hashlib import sha256
 import pytest
 from msgspec.structs import replace
 
-from nodestate.changes.watch import Waiter
 from nodestate.server.api import views
 from nodestate.server.api.request import fingerprint
 from nodestate.storage.encryption import KEYRING_FILE
+from nodestate.watches.watch import Waiter
 from nodestate.wire.variables import UNDECRYPTABLE, WITHOUT_KEY
 from tests.fsm.pooling import put_variable
 from tests.server.api.guarding import KINDS, guard

@@ -4,11 +4,11 @@ from random import Random
 
 import pytest
 
-from nodestate.changes.watch import Watch
 from nodestate.fsm.keys import service_names_key
 from nodestate.fsm.state import SERVICES, State
 from nodestate.server.calls import changes, services
 from nodestate.server.calls.changes import Feed, Interest, RecentChanges
+from nodestate.watches.watch import Watch
 from tests.build import new_state
 from tests.fsm.work import instance
 

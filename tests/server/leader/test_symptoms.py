@@ -5,7 +5,6 @@ nothing when idle.
 import pytest
 from msgspec.structs import replace
 
-from nodestate.changes.watch import table_key
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.fsm.state import ALLOCATIONS, State
@@ -18,6 +17,7 @@ from nodestate.model.command import (
 from nodestate.model.node import Driver, NodeStatus
 from nodestate.planning.symptoms import diagnose
 from nodestate.server.leader import symptoms
+from nodestate.watches.watch import table_key
 from tests.build import allocation, key, node
 from tests.fsm.ruling import report
 from tests.server.leader.worlds import SECRET, World

@@ -7,7 +7,6 @@ from urllib.parse import urlencode
 import pytest
 from msgspec.structs import replace
 
-from nodestate.changes.watch import Waiter
 from nodestate.errors import RpcError
 from nodestate.fsm.state import VARIABLES, State
 from nodestate.model.acl import secret_digest
@@ -15,6 +14,7 @@ from nodestate.model.node_id import node_key
 from nodestate.model.settings import VERSION
 from nodestate.server.calls import changes
 from nodestate.server.calls.services import Choice
+from nodestate.watches.watch import Waiter
 from tests.build import new_state
 from tests.fsm.work import instance, update_services
 from tests.server.api.guarding import KINDS, guard

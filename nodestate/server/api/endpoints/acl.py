@@ -30,7 +30,6 @@ from nodestate.acl.rules import (
     policy_stub,
     token_answer,
 )
-from nodestate.changes.watch import WatchKey, record_key, table_key
 from nodestate.clock import Pace
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
 from nodestate.formats.secret import Secret
@@ -121,6 +120,7 @@ from nodestate.server.calls.caller import ask_leader
 from nodestate.server.calls.options import ReadOptions
 from nodestate.server.calls.permissions import ANY_TOKEN, MANAGEMENT, OPEN
 from nodestate.server.calls.waiting import wait_until_fresh, wait_until_past
+from nodestate.watches.watch import WatchKey, record_key, table_key
 from nodestate.wire.acl import (
     BootstrapSent,
     PermissionsShown,

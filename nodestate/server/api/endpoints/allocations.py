@@ -9,7 +9,6 @@ from typing import Any, Final
 from msgspec.structs import asdict, replace
 
 from nodestate.acl.policies import ALLOC_LIFECYCLE, READ_JOB
-from nodestate.changes.watch import table_key
 from nodestate.clock import take_turn
 from nodestate.errors import RequestError
 from nodestate.fsm.evaluations import is_safe_to_delete
@@ -93,6 +92,7 @@ from nodestate.server.calls.permissions import (
     NODE_READ_OR_OWN_AGENT,
 )
 from nodestate.server.calls.problems import writing_batch
+from nodestate.watches.watch import table_key
 from nodestate.wire.work import (
     AllocationStopped,
     AllocationStub,

@@ -4,7 +4,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.changes.watch import record_key
 from nodestate.errors import RequestError
 from nodestate.fsm.conditions import decide_set_conditions, is_overruled
 from nodestate.fsm.state import NODES
@@ -37,6 +36,7 @@ from nodestate.server.calls.permissions import (
     NODE_WRITE_OR_OWN_AGENT,
 )
 from nodestate.server.calls.problems import refused
+from nodestate.watches.watch import record_key
 from nodestate.wire.nodes import ConditionSent, NodeUpdated
 from nodestate.wire.problems import Problem, ProblemError
 

@@ -10,7 +10,6 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB
-from nodestate.changes.watch import WatchKey, record_key
 from nodestate.clock import in_slices, take_turn
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import (
@@ -69,6 +68,7 @@ from nodestate.server.calls.options import Query
 from nodestate.server.calls.permissions import NODE_READ
 from nodestate.server.calls.problems import too_large
 from nodestate.server.calls.waiting import wait_until_fresh, wait_until_past
+from nodestate.watches.watch import WatchKey, record_key
 from nodestate.wire.node_shapes import FilteredNode
 from nodestate.wire.nodes import (
     DrainShown,

@@ -7,8 +7,6 @@ import msgspec
 
 from nodestate.acl.namespace_ages import NamespaceAges, ages_for
 from nodestate.acl.permissions import Permissions
-from nodestate.changes.event_buffer import Gap, Recorded
-from nodestate.changes.watch import Waiter, table_key
 from nodestate.clock import TIMER_GRAIN_S, Pace
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.acl import permit_of
@@ -46,6 +44,8 @@ from nodestate.server.calls.waiting import (
     wait_until_fresh,
     wait_until_linearizable,
 )
+from nodestate.watches.event_buffer import Gap, Recorded
+from nodestate.watches.watch import Waiter, table_key
 from nodestate.wire.events import EventsStreamed
 from nodestate.wire.problems import ProblemError
 from nodestate.wire.waits import WATCH_WAIT_S

@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 
-from nodestate.changes.watch import table_key
 from nodestate.errors import RequestError
 from nodestate.fsm.join_tokens import NOT_FOUND
 from nodestate.fsm.state import State
@@ -39,6 +38,7 @@ from nodestate.server.api.route import (
 )
 from nodestate.server.calls.permissions import MANAGEMENT, OPEN
 from nodestate.server.calls.problems import refused
+from nodestate.watches.watch import table_key
 from nodestate.wire.join_tokens import AuthorityShown, JoinTokenSent, JoinTokenShown
 
 TTL_HOURS_MAX: Final = 365 * 24

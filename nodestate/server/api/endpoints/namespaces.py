@@ -7,7 +7,6 @@ from typing import Final
 
 from msgspec import UNSET
 
-from nodestate.changes.watch import record_key, table_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State
@@ -42,6 +41,7 @@ from nodestate.server.api.route import (
 )
 from nodestate.server.api.shapes import encode
 from nodestate.server.calls.permissions import ANY_TOKEN, MANAGEMENT
+from nodestate.watches.watch import record_key, table_key
 from nodestate.wire.sizes import META_BYTES_MAX
 from nodestate.wire.work import CapabilitiesSent, NamespaceSent
 

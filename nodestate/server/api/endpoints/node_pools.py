@@ -9,7 +9,6 @@ from functools import partial
 from typing import Final
 
 from nodestate.acl.policies import POOL_DELETE, POOL_READ, POOL_WRITE, Capability
-from nodestate.changes.watch import record_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import NODE_POOLS, State
 from nodestate.model.command import DeleteNodePools, UpsertNodePools
@@ -57,6 +56,7 @@ from nodestate.server.calls.permissions import (
     NODE_POOL_WRITE,
     NODE_READ,
 )
+from nodestate.watches.watch import record_key
 from nodestate.wire.node_shapes import FilteredNode
 from nodestate.wire.nodes import PoolSchedulerSent, PoolSent, PoolShown
 from nodestate.wire.problems import Problem, ProblemError

@@ -7,7 +7,6 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
-from nodestate.changes.watch import record_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.drains import inherits_start_first
 from nodestate.fsm.state import NODES, State
@@ -70,6 +69,7 @@ from nodestate.server.calls.permissions import (
     NODE_WRITE,
     NODE_WRITE_OR_OWN_AGENT,
 )
+from nodestate.watches.watch import record_key
 from nodestate.wire.node_shapes import FilteredNode
 from nodestate.wire.nodes import (
     APPLIED_KEYS,

@@ -7,7 +7,6 @@ from nodestate.acl.policies import (
     READ_JOB,
     READ_SCALING_POLICY,
 )
-from nodestate.changes.watch import table_key
 from nodestate.errors import RequestError
 from nodestate.fsm.availability import first_verdict, is_canary
 from nodestate.fsm.keys import job_allocations_key, job_key
@@ -60,6 +59,7 @@ from nodestate.server.calls.permissions import (
     SCALING_POLICY_READ,
     sees_policies,
 )
+from nodestate.watches.watch import table_key
 from nodestate.wire.deployments import (
     GroupScale,
     ScaleSent,

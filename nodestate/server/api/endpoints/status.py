@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 from nodestate import __version__
-from nodestate.changes.watch import table_key
 from nodestate.config.settings import LOG_LEVELS, split_address
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import ACL_TOKENS
@@ -57,6 +56,7 @@ from nodestate.server.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_REA
 from nodestate.server.calls.problems import too_many
 from nodestate.server.calls.waiting import is_fresh
 from nodestate.system.logs import LISTENERS_MAX, Listener
+from nodestate.watches.watch import table_key
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 from nodestate.wire.problems import Problem, ProblemError
 

@@ -5,7 +5,6 @@ Lists of such things are empty rather than an error, so that Nomad's tools work.
 
 from typing import Final
 
-from nodestate.changes.watch import table_key
 from nodestate.server.api import call as api_call
 from nodestate.server.api.call import HttpCall
 from nodestate.server.api.replies import Body, Reply
@@ -25,6 +24,7 @@ from nodestate.server.calls.permissions import (
     OPEN,
 )
 from nodestate.server.calls.waiting import wait_until_fresh, wait_until_past
+from nodestate.watches.watch import table_key
 from nodestate.wire.problems import Problem, ProblemError
 
 INDEX: Final = 1

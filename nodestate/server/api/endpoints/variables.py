@@ -15,7 +15,6 @@ from nodestate.acl.policies import (
     VARIABLE_WRITE,
     Capability,
 )
-from nodestate.changes.watch import table_key
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.locks import held_lease
 from nodestate.fsm.state import State
@@ -77,6 +76,7 @@ from nodestate.server.calls.permissions import (
 )
 from nodestate.server.calls.waiting import wait_for_news, wait_until_fresh
 from nodestate.storage.encryption import ALGORITHM, Cipher
+from nodestate.watches.watch import table_key
 from nodestate.wire.problems import Problem, ProblemError
 from nodestate.wire.variables import (
     LockSent,

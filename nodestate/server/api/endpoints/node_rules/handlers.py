@@ -10,7 +10,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.acl.policies import DISPATCH_JOB, READ_JOB
-from nodestate.changes.watch import record_key, table_key
 from nodestate.clock import in_slices
 from nodestate.errors import PermissionDeniedError
 from nodestate.fsm.node_rules import NOT_FOUND
@@ -67,6 +66,7 @@ from nodestate.server.calls.authorization import authorize_if
 from nodestate.server.calls.permissions import NODE_READ, NODE_WRITE, need_name
 from nodestate.server.calls.problems import refused
 from nodestate.server.calls.rule_filters import matching_keys
+from nodestate.watches.watch import record_key, table_key
 from nodestate.wire.node_rules import RuleNode, RuleStatus, RuleTrial
 
 _RULES: Final = State.node_rules.name
