@@ -25,16 +25,16 @@ from tests.waiting import DEADLINE_S, until
 @pytest.mark.parametrize(
     ("flags", "is_hinted"),
     [
-        (f"-external -address {NO_SERVER}", True),
-        (f"-external -address {NO_SERVER} -node-address 192.0.2.7", False),
-        (f"-address {NO_SERVER}", False),
+        ("-external -address {}", True),
+        ("-external -address {} -node-address 192.0.2.7", False),
+        ("-address {}", False),
         ("-external", False),
     ],
 )
 def test_an_unreachable_address_in_external_register_hints_at_node_address(
     flags, is_hinted
 ):
-    ran = run_command(f"node register -name a {flags}".split())
+    ran = run_command(f"node register -name a {flags.format(NO_SERVER)}".split())
 
     assert ("-node-address" in ran.hint) is is_hinted
     assert hints.NO_SERVER in ran.hint

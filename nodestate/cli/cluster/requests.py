@@ -39,7 +39,8 @@ _HEADER: Final = re.compile(r"([\w-]+): *([ -~]*)", re.ASCII)
 async def _api(session: Session, client: Client, request: str) -> None:
     """Send a request to the HTTP API, and print the answer.
 
-    Standard input is the request's body, unless -X is GET. Give -X GET in a loop that reads a list.
+    Standard input is the request's body, unless -X is GET. Give -X GET in a loop
+    that reads a list.
     """
     args = session.args
     path, _, query = request.partition("?")
