@@ -342,7 +342,7 @@ class Trial:
         A test that hangs ends the process, by SIGALRM.
         """
         config, items = self.session.config, [self.items[one] for one in numbers]
-        factory = config._tmp_path_factory  # noqa: SLF001  as in tests/runner/workers.py
+        factory = config._tmp_path_factory  # noqa: SLF001  pytest has no public way to give a fork its own folder
         with tempfile.TemporaryDirectory(
             dir=factory.getbasetemp(), ignore_cleanup_errors=True
         ) as folder:

@@ -23,8 +23,7 @@ from tests.runner import fork_server
 pytest_plugins = [
     "tests.runner.sweeps",
     "tests.runner.costs",
-    "tests.runner.skips",
-    "tests.runner.workers",
+    "tests.runner.reports",
     "tests.runner.time_limits",
     "tests.runner.jitter",
 ]

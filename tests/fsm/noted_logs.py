@@ -8,6 +8,7 @@ a restore first repeats the restore's steps.
 
 from contextlib import contextmanager
 from hashlib import sha256
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -47,10 +48,19 @@ class NotedTest(msgspec.Struct, array_like=True):
     has_ended: bool = False
 
 
+def pytest_addoption(parser):
+    parser.addoption("--notes", help="the folder into which to write the tests' logs")
+
+
+def pytest_configure(config):
+    """Note logs in each process that loads this module with `-p`, as xdist's workers do."""
+    config.pluginmanager.register(LogWriter(Path(config.option.notes)))
+
+
 class LogWriter(ApplyPlugin):
     """A plugin of pytest that writes a `NotedTest` into a folder for each test.
 
-    Files carry the logs, since the tests may run in the processes of `--workers`.
+    Files carry the logs, since the tests may run in the processes of `-n`.
     """
 
     def __init__(self, folder):

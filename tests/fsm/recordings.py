@@ -140,11 +140,11 @@ def body_of(command, request):
     return body
 
 
-def run_tests(arguments, plugin):
-    """Run pytest in this process with an `ApplyPlugin`, and return its exit code."""
+def run_tests(arguments, *plugins):
+    """Run pytest in this process with these plugins, and return its exit code."""
     options = ["-q", "--all"]
     options += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # imported above
-    return pytest.main([*options, *arguments], plugins=[plugin])
+    return pytest.main([*options, *arguments], plugins=list(plugins))
 
 
 # Pinning a release

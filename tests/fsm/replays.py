@@ -51,7 +51,7 @@ from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION, without_newer_fields
 from nodestate.raft.entries import decode_body
 from tests.fsm import player
-from tests.fsm.noted_logs import LogWriter, read_tests
+from tests.fsm.noted_logs import read_tests
 from tests.fsm.player import LENGTH_BYTES, Difference, Player, Replay, patching
 from tests.fsm.recordings import SOURCES, body_of, pieces_of, run_tests
 from tests.fsm.saving import load
@@ -362,8 +362,8 @@ def check(arguments, scratch):
             f" of {release.name}. Fetch the whole history, in a shallow clone with `--unshallow`."
         )
     notes.mkdir()
-    options = ["--workers=2", "--tb=short", *(arguments or DEFAULT_TESTS)]
-    ended = run_tests(options, LogWriter(notes))
+    options = ["-n2", "--tb=short", "-p", "tests.fsm.noted_logs", f"--notes={notes}"]
+    ended = run_tests([*options, *(arguments or DEFAULT_TESTS)])
     if ended not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
         return False, "FAILED: no log was compared, since pytest did not run the tests."
     tests = read_tests(notes)

@@ -10,8 +10,8 @@ from tests.waiting import DEADLINE_S
 
 SETTINGS = """
 [pytest]
-addopts = -p pytest_timeout -p tests.runner.time_limits -p tests.runner.workers
-  -p tests.runner.jitter -rA
+addopts = -p pytest_timeout -p tests.runner.time_limits -p tests.runner.reports
+  -p tests.runner.jitter -p xdist.plugin --dist=loadfile --max-worker-restart=0 -rA
 markers =
   slow
   release

@@ -4,8 +4,8 @@ It lists the N costliest files, each mark, and each test that takes over `QUICK_
 without `--all`. Wall time would hide which test is costly when workers run side by side.
 
 A process that a test starts counts once it has been waited for: a server that a file's tests share
-counts for the last of them. The last line has the whole machine's time, and so shows idle cores and
-the processes that no test waited for.
+counts for the last of them. The last line has the whole machine's time, and so shows idle cores,
+the collection of tests, and the processes that no test waited for.
 """
 
 import os
@@ -48,9 +48,6 @@ class Costs:
     def __init__(self):
         self.by_file, self.by_mark, self.by_test = Counter(), Counter(), Counter()
         self.machine_before = machine_s()
-
-    def pytest_collection_finish(self):
-        self.by_mark["(collection)"] = processor_s()
 
     def pytest_runtest_logstart(self):
         self.began_s = processor_s()

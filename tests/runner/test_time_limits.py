@@ -63,7 +63,7 @@ def test_limit(request, kind):
     mark = request.node.get_closest_marker("timeout")
     print(f"{kind}: {mark and mark.args[0]}")
 """
-SHORT_LIMITS = ("--workers=2", "--timeout=2", "-o", "timeout_grace=0.5")
+SHORT_LIMITS = ("-n2", "--timeout=2", "-o", "timeout_grace=0.5")
 
 
 def test_a_wait_ends_before_the_time_limit_of_its_test(pytestconfig):
@@ -75,7 +75,7 @@ def test_a_wait_ends_before_the_time_limit_of_its_test(pytestconfig):
     "planted", [PLAIN_HANG, HANG_IN_A_CALLBACK], ids=["plain", "callback"]
 )
 def test_a_hanging_test_fails_by_its_name_and_the_next_test_runs(run_planted, planted):
-    ran = run_planted("--workers=2", test_it=planted)
+    ran = run_planted("-n2", test_it=planted)
 
     assert "FAILED test_it.py::test_hang" in ran.stdout
     assert "Timeout" in ran.stdout
@@ -95,11 +95,11 @@ def test_the_watchdog_ends_a_hang_that_outlasts_the_exception(run_planted, plant
 
 
 @pytest.mark.slow
-def test_a_thread_that_never_ends_fails_the_run(run_planted):
-    ran = run_planted(*SHORT_LIMITS, test_it=HANG_AT_THE_EXIT)
+def test_a_thread_that_never_ends_fails_a_run_without_workers(run_planted):
+    ran = run_planted(*SHORT_LIMITS, "-n0", test_it=HANG_AT_THE_EXIT)
 
     assert ran.returncode == 1
-    assert "a worker exited with 1" in ran.stdout
+    assert "most recent call first" in ran.stderr
 
 
 @pytest.mark.slow

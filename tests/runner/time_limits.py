@@ -3,7 +3,7 @@
 pytest-timeout raises an exception in the test after `timeout` (pyproject.toml). That alone is
 not enough: an event loop swallows the exception if it falls into a callback, a `with` block may
 wait for its thread or process again, and after any failure the teardown has no limit. So a
-watchdog prints all stacks and ends the process, a little later. `workers.py` reports that as a
+watchdog prints all stacks and ends the process, a little later. pytest-xdist reports that as a
 failure of the test.
 """
 
