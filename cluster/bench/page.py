@@ -77,7 +77,9 @@ def measure_page(report: Report, *, is_quick: bool) -> None:
             trace = browser.stop_tracing()
             # A page that had dropped changes would never show this count.
             closed = cluster.get("/v1/nodes").count(b'"ineligible"')
-            page.get_by_role("button", name=f"{closed:,} closed", exact=True).wait_for()
+            page.get_by_role(
+                "button", name=f"{closed:,} ineligible", exact=True
+            ).wait_for()
 
     for name, title, value, unit in (
         ("shown", f"until {NODES:,} nodes are shown", shown_ms, "ms"),
