@@ -95,7 +95,8 @@ def votes_for_everybody(real: Any, request: Any, voter: Any) -> Any:
 @instead_of(Engine, "_note_contact")
 def takes_what_it_reads_for_news(real: Any, self: Any, message: AppendEntries) -> None:
     """A follower that was paused takes buffered messages as proof of fresh contact."""
-    real(self, replace(message, heard_sequence=None))
+    self._contact.at_s = self._clock.monotonic_s()
+    real(self, message)
 
 
 @flaw(FRESH, seeds=0)

@@ -49,7 +49,7 @@ FIRST_SEEDS = {
     "refuses_long_reports": 3,
     "snapshots_before_its_history_is_saved": 2,
     "takes_unknown_for_done": 2,
-    "takes_what_it_reads_for_news": 8,
+    "takes_what_it_reads_for_news": 13,
     "trusts_a_cursor_across_a_restore": 31,
     "trusts_a_cursor_across_a_snapshot": 17,
     "trusts_a_cursor_that_is_too_old": 8,
