@@ -1,5 +1,5 @@
 # By default three throwaway servers. docs/integrate/containers.md shows both uses of this image.
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 # The dependencies have a layer of their own, which a change of the source leaves alone.
 # The two variables also pin the tools that build the packages.

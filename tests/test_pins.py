@@ -32,21 +32,21 @@ def test_each_pin_is_a_name_and_one_version():
     assert loose == []
 
 
-def test_each_dependency_is_pinned_within_its_range():
+@pytest.mark.parametrize("system", ["linux", "darwin"])
+def test_each_dependency_is_pinned_within_its_range(system):
     """If this fails, run scripts/pins."""
+    facts = {"sys_platform": system, "platform_machine": "x86_64"}
     extras = SETTINGS["project"]["optional-dependencies"].values()
     tools = [*SETTINGS["build-system"]["requires"], *(x for one in extras for x in one)]
-    # The cap on google-re2 for Macs does not hold for the pin of Python 3.15.
-    older = {"python_version": "3.13", "python_full_version": "3.13.0"}
     versions = {
         pin.name: one.version
-        for pin in applying(pins(), older)
+        for pin in applying(pins(), facts)
         for one in pin.specifier
     }
 
     unpinned = [
         str(wanted)
-        for wanted in [*DEPENDENCIES, *map(Requirement, tools)]
+        for wanted in applying([*DEPENDENCIES, *map(Requirement, tools)], facts)
         for version in [versions.get(canonicalize_name(wanted.name))]
         if version is None or version not in wanted.specifier
     ]
@@ -59,16 +59,15 @@ def test_each_dependency_is_pinned_within_its_range():
     [
         ("linux", "x86_64", "6.1.0-13-amd64", set()),
         ("linux", "aarch64", "6.12.25+rpt-rpi-v8", set()),
-        ("darwin", "arm64", "23.6.0", {"google-re2"}),
-        ("darwin", "x86_64", "22.6.0", {"cryptography", "google-re2"}),
+        ("darwin", "arm64", "23.6.0", set()),
+        ("darwin", "x86_64", "22.6.0", {"cryptography"}),
     ],
 )
-def test_only_macs_are_held_to_older_versions(system, machine, release, capped):
+def test_only_intel_macs_are_held_to_older_versions(system, machine, release, capped):
     facts = {
         "sys_platform": system,
         "platform_machine": machine,
         "platform_release": release,
-        "python_version": "3.14",
     }
 
     limited = [x for x in DEPENDENCIES if "<" in str(x.specifier)]
@@ -100,14 +99,3 @@ def test_each_imported_package_is_a_dependency():
     ]
 
     assert undeclared == []
-
-
-@pytest.mark.parametrize(
-    ("python", "version"), [("3.14", "1.1.20251105"), ("3.15", "1.1.20261208")]
-)
-def test_each_python_gets_one_pin_of_re2_that_has_wheels_for_it(python, version):
-    facts = {"python_version": python, "python_full_version": f"{python}.0"}
-
-    (pin,) = applying([one for one in pins() if one.name == "google-re2"], facts)
-
-    assert version in pin.specifier

@@ -29,7 +29,6 @@ SCRIPTS = (
     ".ci/environment",
     ".ci/lowest",
     ".ci/manual",
-    ".ci/newest",
     ".ci/programs",
 )
 LINKING_PAGES = (

@@ -206,7 +206,7 @@ def control(port, url):
 
 
 @pytest.mark.release
-@pytest.mark.skipif(not shutil.which("go"), reason="needs Go 1.24 or later")
+@pytest.mark.skipif(not shutil.which("go"), reason="needs Go 1.27 or later")
 def test_the_manuals_go_test_passes(tmp_path):
     (text,) = re.findall(r"```go\n(.*?)```", PAGE.read_text(), re.DOTALL)
     (tmp_path / "tool_test.go").write_text(text)

@@ -21,7 +21,7 @@ SOURCE = Path(__file__).parent / "consumer"
 
 pytestmark = [
     pytest.mark.release,
-    pytest.mark.skipif(not shutil.which("go"), reason="needs Go 1.24 or later"),
+    pytest.mark.skipif(not shutil.which("go"), reason="needs Go 1.27 or later"),
 ]
 
 

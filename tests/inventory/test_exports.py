@@ -170,12 +170,11 @@ def test_an_ambiguous_node_name_is_replaced_by_its_id_in_an_ansible_inventory():
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("folder", ["ansible", "ansible-newest"])
 @pytest.mark.parametrize(
     "nodes", [[*ALIKE, *map(node, MEAN_MORE)], []], ids=["odd", "none"]
 )
-def test_ansible_reads_the_inventory_without_a_warning(tmp_path, folder, nodes):
-    program = DATA / folder / "bin/ansible-inventory"
+def test_ansible_reads_the_inventory_without_a_warning(tmp_path, nodes):
+    program = DATA / "ansible/bin/ansible-inventory"
     if not program.exists():
         pytest.skip("needs Ansible: .ci/programs fetches it")
     script = tmp_path / "inventory"

@@ -14,7 +14,7 @@ from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
-STEPS = ("programs", "manual", "replays", "lowest", "newest")
+STEPS = ("programs", "manual", "replays", "lowest")
 CONFTEST = """
 def pytest_addoption(parser):
     parser.addoption("--all", action="store_true")
@@ -84,7 +84,6 @@ def test_only_a_release_runs_the_costly_stories(run_ci, flags, extent, closing):
 
     assert (ran.returncode, closing_lines(ran)) == (0, [closing])
     assert f"ran programs {extent}" in ran.stdout
-    assert f"ran newest {extent}" in ran.stdout
     assert all(f"ran {step}" in ran.stdout for step in STEPS)
 
 
@@ -92,7 +91,7 @@ def test_a_failed_static_check_ends_the_run_before_any_test(run_ci):
     ran = run_ci(failing="scripts/check")
 
     assert (ran.returncode, closing_lines(ran)) == (1, [])
-    assert not re.search("ran (replays|lowest|newest)", ran.stdout)
+    assert not re.search("ran (replays|lowest)", ran.stdout)
     assert ran.stdout.endswith("the cause\n")
 
 

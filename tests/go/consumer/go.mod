@@ -1,6 +1,6 @@
 module example.com/consumer
 
-go 1.20
+go 1.27
 
 // The package as of Nomad 1.6.3.
 require github.com/hashicorp/nomad/api v0.0.0-20231030125810-e0497bff1437

@@ -1,7 +1,7 @@
 """Starts Docker and Compose in the box (`box.py`), with a stand-in for our base image.
 
 No image can be pulled in the box. The stand-in has what the Dockerfile may count on: `sh`, and a
-Python 3.13 whose pip finds the pinned wheels.
+Python 3.15 whose pip finds the pinned wheels.
 """
 
 import io
@@ -15,7 +15,7 @@ import pytest
 
 from tests.server.rpc.docker import PATH, ROOT, Docker, busybox_archive
 
-PYTHON = ROOT / ".data/python3.13"
+PYTHON = ROOT / ".data/python"
 WHEELS = ROOT / ".data/wheels"
 COMPOSE = ROOT / ".data/docker-compose/bin/docker-compose"
 IPTABLES = ROOT / ".data/iptables/usr"
