@@ -102,9 +102,7 @@ class Wakeup:
     def next(self) -> asyncio.Future[None]:
         """Return a future that the next `set` completes."""
         self.is_set = False
-        # Looking up the running loop costs a system call before Python 3.12.
-        loop = None if self._future is None else self._future.get_loop()
-        self._future = asyncio.Future(loop=loop)
+        self._future = asyncio.Future()
         return self._future
 
 

@@ -7,7 +7,7 @@
 
 pytest loads this plugin in every run, wherever nodestate is installed. So the code that a server
 needs is imported only by the first test that wants a server. The run may use any release of pytest,
-so annotations that name pytest 7's classes are quoted.
+so annotations that name pytest's classes are quoted.
 """
 
 import os

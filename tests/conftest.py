@@ -1,6 +1,5 @@
 """The settings, hooks and fixtures that apply to all tests."""
 
-import asyncio
 import gc
 import os
 import sys
@@ -92,17 +91,6 @@ def default_logging():
     """Reset logging after each file: the lab and commands configure it for the whole process."""
     yield
     structlog.reset_defaults()
-
-
-@pytest.fixture(autouse=True, scope="module")
-def forget_finished_tasks():
-    """Drop finished tasks from asyncio's set of all tasks, after each file.
-
-    After `gc.freeze` they are never freed, and the end of each event loop walks over all of them.
-    """
-    yield
-    known = getattr(asyncio.tasks, "_all_tasks", set())  # only in Python 3.11
-    known -= {task for task in known if task.done()}
 
 
 @pytest.fixture

@@ -220,9 +220,6 @@ async def raw_server(serve, port=0, **options):
         await close_listener(server)
         for writer, task in tasks.items():
             task.cancel()
-            with contextlib.suppress(
-                AttributeError
-            ):  # early Python 3.11, after a TLS close
-                writer.transport.abort()
+            writer.transport.abort()
         await asyncio.gather(*tasks.values(), return_exceptions=True)
         await asyncio.sleep(0)

@@ -42,7 +42,6 @@ def calls_of(action):
         if not isinstance(code, str)
         and code.co_filename.startswith(str(PACKAGE))
         and not code.co_filename.startswith(NOT_OF_SERVERS)
-        and not code.co_name.endswith("comp>")  # no call from Python 3.12 on
     )
 
 

@@ -220,21 +220,6 @@ def test_each_form_of_an_import_from_a_file_of_tests_is_counted(text, count):
     assert len(IMPORT_FROM_TESTS.findall(text)) == count
 
 
-def test_each_possessive_group_of_a_pattern_ends_with_a_failing_branch():
-    """Before Python 3.11.5, such a group keeps what its last, failed repetition has consumed.
-
-    Debian 12 has 3.11.2, which then read `${x}` in a heredoc as text. The branch `(?!)` never
-    matches, but trying it resets the position.
-    """
-    unguarded = re.compile(r"\)(?<!\|\(\?!\)\))(?<!\(\))[*+?]\+")
-
-    found = [
-        one for one in sources("nodestate") if unguarded.search(one.read_text("utf-8"))
-    ]
-
-    assert found == []
-
-
 def test_the_source_has_no_todo_markers():
     found = [
         f"{path}: {mark}"

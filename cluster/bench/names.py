@@ -21,11 +21,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn, override
 
 import dns.message
 import uvloop
-from typing_extensions import override
 
 from cluster.bench.cluster import THIS, BenchCluster, laid_out_cluster, put
 from cluster.bench.consul import running_consul

@@ -16,9 +16,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from cluster.bench.agents import register_nodes, registration_body
 from cluster.bench.bare_load import Prepared, prepare_rpc

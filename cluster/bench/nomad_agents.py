@@ -8,9 +8,9 @@ does not show which are simulated.
 """
 
 from collections.abc import Sequence
+from typing import override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.__main__ import main
 from nodestate.agents import rpc

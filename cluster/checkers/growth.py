@@ -5,10 +5,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 import msgspec
-from typing_extensions import override
 
 from cluster.checkers.verdicts import Verdict, Wrong, judge
 

@@ -10,9 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from cluster.checkers.hosts import GRAIN_S, HostJudge
 from cluster.checkers.raft import Judge, Violation

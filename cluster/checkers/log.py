@@ -45,7 +45,7 @@ OPERATIONS_MIN: Final = 100
 """The minimum number of operations in a run. With fewer, a run without violations is
 inconclusive."""
 
-# On Python 3.11, looking up an enum member costs more than checking an operation.
+# Looking up an enum member costs more than a global, and each operation needs several.
 _READ: Final = Verb.READ
 _OTHER: Final = Verb.OTHER
 _MISS: Final = Verb.MISS

@@ -6,9 +6,7 @@ for a compare-and-swap. There are few values, so that swaps often succeed.
 
 import functools
 from collections.abc import Sequence
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from cluster.checkers.linearizability import (
     OPERATIONS_MIN,

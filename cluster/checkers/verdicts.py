@@ -8,10 +8,9 @@ judged: a longer run would not change that, so the verdict is printed but decide
 
 from collections.abc import Sequence
 from enum import StrEnum
-from typing import Final
+from typing import Final, override
 
 import msgspec
-from typing_extensions import override
 
 from cluster.history import Span
 

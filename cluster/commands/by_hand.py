@@ -11,10 +11,9 @@ from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, chdir, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 import msgspec
-from typing_extensions import override
 
 from cluster.commands.arguments import caller_path
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE

@@ -1,10 +1,9 @@
 """Planted bugs in node conditions, in the node rules that act on them, and in devices."""
 
-from typing import Any
+from typing import Any, override
 from unittest import mock
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from cluster.checkers.blame import BLAMELESS
 from cluster.checkers.devices import DEVICES_ASKED, DEVICES_ONCE

@@ -1,8 +1,6 @@
 """Planted bugs in what happens to the allocations and services of nodes that fall silent."""
 
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from cluster.checkers.instances import RESTORED
 from cluster.checkers.liveness import (

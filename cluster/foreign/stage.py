@@ -8,10 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 import aiohttp
-from typing_extensions import override
 
 from cluster.foreign.system import PORTS, addresses
 from cluster.inside.orders import Action, DiskOrder, Effect

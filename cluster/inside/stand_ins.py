@@ -5,9 +5,7 @@ import pathlib
 import signal
 import time
 from collections.abc import Callable
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from cluster.inside.orders import (
     CLOCK_ORDER,

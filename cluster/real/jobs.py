@@ -7,10 +7,9 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
-from typing import Final
+from typing import Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from cluster.checkers.jobs import unfinished_in
 from cluster.checkers.launches import SILENT_S_MAX

@@ -13,12 +13,11 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, supp
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Final
+from typing import Final, override
 
 import aiohttp
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from cluster.history import LAB_WORKS, AnyRecord, Remark, ServerState
 from cluster.inside.orders import APPLY_ORDER, CLOCK_ORDER, SNAPSHOT, DiskOrder, Orders

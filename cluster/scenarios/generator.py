@@ -33,10 +33,9 @@ import math
 import random
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.history import ALL_NODES, Part, Verb

@@ -18,10 +18,9 @@ The scheduler is judged in the other families.
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
-from typing import Any, Final
+from typing import Any, Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from cluster.scenario import Environment, Scenario, Step
 from cluster.stage import LEADER, names_of

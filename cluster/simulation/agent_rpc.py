@@ -3,9 +3,7 @@
 import asyncio
 from collections.abc import Mapping
 from contextvars import Context, copy_context
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.agents.assignments import Assignment

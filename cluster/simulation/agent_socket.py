@@ -4,9 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from http import HTTPStatus
-from typing import Any, NamedTuple, Self
-
-from typing_extensions import override
+from typing import Any, NamedTuple, Self, override
 
 from nodestate.model.liveness import Ping
 from nodestate.rpc import yamux

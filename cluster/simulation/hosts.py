@@ -10,11 +10,10 @@ from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Any, Final, override
 
 import msgspec
 import structlog
-from typing_extensions import override
 
 from cluster.checkers.fences import FenceJudge
 from cluster.checkers.hosts import ASSIGNED, NO_DEFECT, SAVE_S_MAX, HostJudge

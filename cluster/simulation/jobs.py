@@ -9,11 +9,10 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from hashlib import sha256
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, override
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from cluster.checkers.jobs import REST, unfinished
 from cluster.checkers.node_rules import PER_RACK, Acknowledged

@@ -10,13 +10,12 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from http import HTTPStatus
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, override
 from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
 from multidict import CIMultiDict
-from typing_extensions import override
 
 from cluster.checkers.log import LINEARIZABLE
 from cluster.checkers.raft import ENDINGS, WATCHERS

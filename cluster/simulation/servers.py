@@ -11,9 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from cluster.checkers.clocks import WRONG_NS_MIN
 from cluster.checkers.keys import KeyJudge

@@ -3,10 +3,9 @@
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
-from typing import Any, Final
+from typing import Any, Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from cluster.checkers.raft import MAJORITY_KEPT, NO_SURPRISE
 from cluster.history import AnyRecord, History, ServerState

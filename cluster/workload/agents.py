@@ -10,10 +10,9 @@ Nomad's agent is less forgiving than ours, and the servers have to make up for t
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.agents.agent import RETRY_S, NodeAgent
 from nodestate.agents.assignments import Assignment, Listing

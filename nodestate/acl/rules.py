@@ -2,11 +2,10 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.acl.permissions import role_links
 from nodestate.acl.policies import Capability, Policy, Rule, parse_policy

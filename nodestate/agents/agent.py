@@ -11,10 +11,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final, TypeVar, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.agents.assignments import Assignment, Listing
 from nodestate.agents.eligibility import LastEligibility

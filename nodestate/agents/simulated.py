@@ -7,10 +7,9 @@ So the steps are the same however often `advance` is called.
 from collections.abc import Collection
 from enum import StrEnum
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.fates import Behaviour, Fate, Origin, draw_fate, draw_kill_ns

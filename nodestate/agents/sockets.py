@@ -6,10 +6,9 @@ The server sends its calls to the agent over it, and pings whose answers are sig
 import asyncio
 import math
 from collections.abc import Callable, Coroutine
-from typing import Final
+from typing import Final, override
 
 import structlog
-from typing_extensions import override
 
 from nodestate.agents.agent import NodeAgent
 from nodestate.agents.links import PROBE_S_MAX, HttpLink

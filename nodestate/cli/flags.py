@@ -8,10 +8,9 @@ import argparse
 import difflib
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, Literal, NoReturn
+from typing import Any, Final, Literal, NoReturn, override
 
 import msgspec
-from typing_extensions import override
 
 from nodestate.cli.times import days_as_hours
 from nodestate.model.text import parse_bool

@@ -78,13 +78,8 @@ async def _copy_lines(
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    # `asyncio.timeout` is avoided: with it, Python 3.11.2 would skip the SIGKILL in a task that was
-    # cancelled.
-    ended = asyncio.create_task(process.wait())
-    try:
-        for number in (signal.SIGTERM, signal.SIGKILL):
-            with suppress(OSError):
-                os.killpg(process.pid, number)
-                await asyncio.wait([ended], timeout=END_S_MAX)
-    finally:
-        ended.cancel()
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        with suppress(OSError):  # the group is gone, or the time is up
+            os.killpg(process.pid, number)
+            async with asyncio.timeout(END_S_MAX):
+                await process.wait()

@@ -2,10 +2,9 @@
 
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Unpack
+from typing import Unpack, override
 
 import msgspec
-from typing_extensions import override
 
 from nodestate.client.messages import Repeat, path_of
 from nodestate.client.reads import NOW, ListOptions, Query, Reading, nonempty_strings

@@ -6,12 +6,11 @@ waits would wait for ever, and one that comes later would get a `RuntimeError`.
 
 import asyncio
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.http import HttpProcessingError
-from typing_extensions import override
 
 
 class _Handler(ResponseHandler):

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from functools import lru_cache, partial
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
-from typing import Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final, override
 from urllib.parse import quote, urlencode, urlsplit
 from weakref import WeakSet
 
@@ -19,7 +19,6 @@ from aiohttp.client_proto import ResponseHandler
 from aiohttp.client_reqrep import ConnectionKey
 from aiohttp.connector import Connection
 from aiohttp.http import HttpProcessingError
-from typing_extensions import override
 from yarl import URL
 
 from nodestate.client.chunks import failing_at_bad_chunks

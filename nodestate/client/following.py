@@ -8,12 +8,11 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, ItemsView, Iterator, Mapping, ValuesView
 from datetime import timedelta
-from typing import Final, NoReturn, Self
+from typing import Final, NoReturn, Self, override
 from weakref import WeakSet
 
 from msgspec import Raw, Struct, ValidationError
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.client.decoding import decode_answer
 from nodestate.client.reads import Query, Read

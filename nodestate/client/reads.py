@@ -4,11 +4,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import timedelta
 from math import ceil
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypedDict, TypeVar
+from typing import Any, Final, Generic, Self, TypedDict, TypeVar, override
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.client.messages import differ
 from nodestate.client.times import Time, in_seconds, time_text
@@ -172,7 +171,7 @@ class Reading(Coroutine[Any, Any, T]):
         val: BaseException | object = None,
         tb: TracebackType | None = None,
     ) -> Any:
-        if val is None and tb is None:  # Python 3.12 deprecates the other form
+        if val is None and tb is None:  # the other form is deprecated
             return self._begun().throw(typ)
         return self._begun().throw(typ, val, tb)
 

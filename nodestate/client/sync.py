@@ -22,9 +22,7 @@ from collections.abc import (
     Sequence,
 )
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
-
-from typing_extensions import override
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, override
 
 from nodestate.client.acl import Acl
 from nodestate.client.client import Client

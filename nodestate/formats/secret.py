@@ -3,9 +3,7 @@
 import base64
 import binascii
 import secrets
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.errors import ConfigError
 

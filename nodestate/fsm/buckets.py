@@ -13,9 +13,7 @@ from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from functools import cached_property
 from itertools import chain
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from nodestate.fsm.indexes import GroupIndex
 from nodestate.fsm.tables import Index, Table

@@ -5,10 +5,8 @@ from collections import Counter
 from collections.abc import Iterator
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, override
 from zlib import crc32
-
-from typing_extensions import override
 
 from nodestate.fsm.tables import Index, Item, Table, sort_in_steps
 from nodestate.model.command import Census

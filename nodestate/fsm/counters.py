@@ -1,8 +1,6 @@
 """Indexes of each job's live allocations and open evaluations, and of each node's usage."""
 
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from nodestate.fsm.capacity import NO_USAGE, Usage, claim_of, takes_room
 from nodestate.fsm.indexes import GroupIndex

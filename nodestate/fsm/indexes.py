@@ -4,10 +4,9 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter, itemgetter
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar, override
 
 from sortedcontainers import SortedList
-from typing_extensions import override
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.tables import Index, Item, Table, sort_in_steps

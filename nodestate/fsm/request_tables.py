@@ -1,10 +1,9 @@
 """The classes of the tables with which `requests` deduplicates requests."""
 
 from collections.abc import Iterator
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.tables import Item, Table, in_order

@@ -21,9 +21,8 @@ from typing import (
     TypeVar,
     get_args,
     overload,
+    override,
 )
-
-from typing_extensions import override
 
 from nodestate.errors import SnapshotError
 

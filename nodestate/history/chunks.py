@@ -14,13 +14,12 @@ from functools import cached_property, partial
 from itertools import chain, compress, islice, repeat
 from math import ceil
 from operator import attrgetter, eq, ge, is_, sub
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple, override
 from zlib import crc32
 
 import msgspec
 import zstandard
 from msgspec.structs import astuple, replace
-from typing_extensions import override
 
 from nodestate.errors import DamagedChunkError
 from nodestate.fsm.state import ALLOCATIONS

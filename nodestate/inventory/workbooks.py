@@ -225,7 +225,7 @@ def _checked(source: bytes) -> bytes:
     for tag in cell, row:
         # An element without its position `r` must stay, or it would shift the next ones.
         empty = rb'<%b(?=[^<>]*? r=")\s[^<>]*+(?:(?<=/)>|>\s*</%b>)\s*' % (tag, tag)
-        source = re.sub(b"%b(?:%b|(?!))*+" % (empty, empty), b"", source)
+        source = re.sub(b"%b(?:%b)*+" % (empty, empty), b"", source)
     starts = [b"<%b%b" % (cell, end) for end in (b" ", b">", b"/")]
     check_size(source.count(b"</%b>" % row), 0, sum(map(source.count, starts)))
     begin = 0

@@ -54,7 +54,7 @@ _CHECK_TYPES: Final = {
     CONSUL: ("tcp", "http", "grpc", "script"),
 }
 _TEXT_OR_COMMENT: Final = re.compile(
-    r'"(?:\\.|[^"\\]|(?!))*+"?|`[^`]*`?|/\*.*?(?:\*/|\Z)', re.DOTALL
+    r'"(?:\\.|[^"\\])*+"?|`[^`]*`?|/\*.*?(?:\*/|\Z)', re.DOTALL
 )
 _UNANSWERED: Final = re.compile(r"(?<![\w.$])(secrets?|pkiCert)\b")
 

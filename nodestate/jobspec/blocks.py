@@ -9,11 +9,10 @@ import posixpath
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple, TypeVar, override
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.errors import RequestError
 from nodestate.model.decoding import dicts_in, keys_of, respelled, value_at

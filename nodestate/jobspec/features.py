@@ -12,9 +12,7 @@ in `agents/host/facts.py`. A new Docker option or template function needs neithe
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from itertools import islice
-from typing import Final, NamedTuple
-
-from typing_extensions import override
+from typing import Final, NamedTuple, override
 
 from nodestate.jobspec.agent_support import own_agent_runs_check
 from nodestate.jobspec.blocks import BLOCKS_MAX, NOMAD, blocks_of

@@ -24,7 +24,7 @@ BRACES_MAX: Final = 6
 
 def _between_braces(depth: int) -> str:
     inner = rf"|\{{{_between_braces(depth - 1)}\}}" if depth else ""
-    return rf'(?:[^{{}}"\\]++|"(?:[^"\\]++|\\.|(?!))*+"{inner}|(?!))*+'
+    return rf'(?:[^{{}}"\\]++|"(?:[^"\\]++|\\.)*+"{inner})*+'
 
 
 VARIABLE: Final = re.compile(r"(\$?)\$\{([\w.-]+)\}")

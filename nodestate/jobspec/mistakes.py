@@ -86,7 +86,7 @@ _PRINTED: Final = re.compile(
 may be unset on purpose."""
 _NOT_IN_A_NAME: Final = re.compile(r"\W", re.ASCII)
 _STEP: Final = r'[-+*/%][-(" ]*+\w++(?:\.\d++)?[)" ]*+'
-_SHELLS_TOO: Final = re.compile(rf"(?<!\$)\$\{{(\w++)(?=[+%/])(?:{_STEP}|(?!))++}}")
+_SHELLS_TOO: Final = re.compile(rf"(?<!\$)\$\{{(\w++)(?=[+%/])(?:{_STEP})++}}")
 """Matches what both HCL and a shell would expand: `${N+1}`, `${N%10}` and `${N/2}`. A shell refuses
 a space after the name, so that form does not match."""
 _NUMBER: Final = re.compile(r"[-+]?\d+(\.\d+)?|\$\{[^}]*\}")

@@ -4,10 +4,9 @@ Add a new command under its heading, with `since`; never reuse a tag; mark each 
 `Since` (see `versions`). A command carries every value that could differ between servers.
 """
 
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, override
 
 import msgspec
-from typing_extensions import override
 
 from nodestate.formats.secret import Secret
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, OneTimeToken

@@ -4,10 +4,9 @@ They are stored by their tag, so a tag and the meaning of a field never change. 
 carries the finished record. The event stream and blocking queries are fed by events.
 """
 
-from typing import ClassVar
+from typing import ClassVar, override
 
 import msgspec
-from typing_extensions import override
 
 from nodestate.formats.secret import Secret
 from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken, OneTimeToken

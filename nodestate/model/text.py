@@ -6,9 +6,7 @@ from collections.abc import Sequence
 from decimal import Decimal
 from functools import lru_cache
 from hashlib import sha256
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 # Nomad's spelling of a field name, derived from ours.
 

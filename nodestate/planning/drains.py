@@ -8,10 +8,9 @@ why a drain is waiting.
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from itertools import chain, filterfalse, islice
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar, override
 
 from sortedcontainers import SortedKeyList
-from typing_extensions import override
 
 from nodestate.fsm.allocations import (
     deadline_ns,

@@ -12,9 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import chain, filterfalse, islice
 from operator import attrgetter
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.fsm.availability import (
     is_available,

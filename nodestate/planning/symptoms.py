@@ -6,9 +6,7 @@ so a new leader agrees with the previous leader.
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
-
-from typing_extensions import override
+from typing import Final, NamedTuple, override
 
 from nodestate.fsm.nodes import CLUSTER, HEARTBEAT_MISSED
 from nodestate.fsm.state import ALLOCATIONS, State

@@ -4,9 +4,7 @@ Capacity is freed when a node becomes ready or an allocation ends. Both show in 
 of the records.
 """
 
-from typing import Final, NamedTuple
-
-from typing_extensions import override
+from typing import Final, NamedTuple, override
 
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change

@@ -6,9 +6,7 @@ plans do.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
-
-from typing_extensions import override
+from typing import Any, NamedTuple, override
 
 from nodestate.fsm.buckets import Headcount
 from nodestate.fsm.capacity import NO_USAGE, Usage

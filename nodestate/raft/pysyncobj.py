@@ -12,11 +12,10 @@ import _socket
 import pickle  # noqa: TID251  only to undo what importing PySyncObj does to it
 import socket
 from collections.abc import Callable, Iterable
-from typing import Any, ClassVar, Final, NoReturn, Self
+from typing import Any, ClassVar, Final, NoReturn, Self, override
 
 import pysyncobj
 from msgspec.structs import astuple
-from typing_extensions import override
 
 from nodestate.errors import JournalError
 from nodestate.storage.journal import Journal

@@ -9,11 +9,10 @@ import socket
 import ssl
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from typing import Any, Final, cast
+from typing import Any, Final, cast, override
 
 import structlog
 from aiohappyeyeballs import start_connection
-from typing_extensions import override
 
 from nodestate.client_tls import reason_of
 from nodestate.config.settings import is_loopback

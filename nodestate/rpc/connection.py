@@ -4,9 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Final, cast
-
-from typing_extensions import override
+from typing import Final, cast, override
 
 from nodestate.errors import FrameError, TooBusyError
 from nodestate.rpc import yamux

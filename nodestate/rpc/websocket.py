@@ -3,9 +3,7 @@
 import asyncio
 import weakref
 from contextlib import suppress
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from nodestate.interfaces import AgentSocket
 from nodestate.rpc.connection import Connection

@@ -14,9 +14,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 BUFFERED_BYTES_MAX: Final = 4 << 20
 """The maximum size of the buffer, about 20,000 lines. A write that hangs may hold as many again."""

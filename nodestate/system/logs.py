@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TextIO, cast
+from typing import Any, Final, TextIO, cast, override
 
 import msgspec
 import structlog
@@ -19,7 +19,6 @@ from structlog.typing import (
     Processor,
     WrappedLogger,
 )
-from typing_extensions import override
 
 from nodestate.system import systemd
 from nodestate.system.log_buffer import LogBuffer

@@ -12,9 +12,7 @@ import socket
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from functools import cached_property
-from typing import Any, Final, TypeVar
-
-from typing_extensions import override
+from typing import Any, Final, TypeVar, override
 
 from nodestate.system.portable import BLOCK_S_MAX, LOOP_SOCKETS_MAX, loop_time_s
 

@@ -11,9 +11,7 @@ import socket
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from nodestate.system.resolving import ResolvingLoop
 

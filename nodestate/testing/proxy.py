@@ -13,10 +13,8 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from hashlib import sha256
 from http.client import responses
-from typing import ClassVar, Final
+from typing import ClassVar, Final, override
 from urllib.parse import parse_qsl
-
-from typing_extensions import override
 
 from nodestate.config.settings import split_address
 from nodestate.testing.indexes import IN_JSON, raised, real_request, shifted_head

@@ -3,8 +3,7 @@
 import os
 import tempfile
 import warnings
-
-from typing_extensions import override
+from typing import override
 
 from nodestate.clock import SystemClock
 from nodestate.model.text import NANOSECONDS

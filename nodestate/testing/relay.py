@@ -13,10 +13,9 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast, override
 
 import msgspec
-from typing_extensions import override
 
 from nodestate.config.settings import split_address
 from nodestate.testing.proxy import close_listener

@@ -16,12 +16,9 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
-from typing import Any, Final, NamedTuple, Self
-
-from typing_extensions import override
+from typing import Any, Final, NamedTuple, Self, override
 
 from nodestate.client.times import in_seconds
-from nodestate.languages.ast_race import retry_ast_race
 from nodestate.local.processes import Setting
 from nodestate.system.tool_environment import bypassing_proxies, leading_to
 from nodestate.testing import running_cluster
@@ -457,7 +454,7 @@ def _test_to_paste(test: Test, steps: Sequence[At]) -> str:
     hint = f"\nTo run this schedule alone, give @given_faults {replay}."
     try:
         source = textwrap.dedent(inspect.getsource(test))
-        function = retry_ast_race(ast.parse, source).body[0]
+        function = ast.parse(source).body[0]
     except (OSError, SyntaxError):
         return hint
     for call in getattr(function, "decorator_list", ()):

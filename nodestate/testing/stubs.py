@@ -18,10 +18,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import IntEnum, auto
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 import psutil
-from typing_extensions import override
 
 from nodestate.errors import NodestateError
 from nodestate.testing import stand_in

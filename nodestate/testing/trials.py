@@ -13,10 +13,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from enum import Enum, auto
 from itertools import takewhile
-from typing import ClassVar, Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple, override
 from urllib.parse import unquote
-
-from typing_extensions import override
 
 from nodestate.errors import NodestateError
 from nodestate.model.text import parse_duration_ns

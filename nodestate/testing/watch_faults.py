@@ -5,9 +5,7 @@ A watch is a blocking query or an event stream. The proxies inject these faults.
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.testing.proxy import HELD_BYTES_MAX, Exchange, Passage, ProxyFault
 

@@ -7,7 +7,7 @@ certificate at start-up, or created by an operator and kept in files.
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
-from typing import Final
+from typing import Final, override
 
 import msgspec
 from cryptography import x509
@@ -16,7 +16,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-from typing_extensions import override
 
 from nodestate.config.settings import peer_dns_name
 from nodestate.errors import ConfigError

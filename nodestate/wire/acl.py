@@ -1,9 +1,8 @@
 """Request bodies for ACL tokens, policies and roles, and a token's permissions."""
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 import msgspec
-from typing_extensions import override
 
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp

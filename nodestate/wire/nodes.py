@@ -1,9 +1,8 @@
 """Request bodies and answers for nodes, node pools, drains, and the nodes' agents."""
 
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Protocol
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Protocol, override
 
 import msgspec
-from typing_extensions import override
 
 from nodestate.model.node import (
     Condition,

@@ -1,9 +1,8 @@
 """Request bodies and answers for variables, whose items are in plain text, and for root keys."""
 
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, override
 
 from msgspec import UNSET, UnsetType
-from typing_extensions import override
 
 from nodestate.model.node import Record
 from nodestate.model.text import format_duration

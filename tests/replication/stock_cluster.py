@@ -8,13 +8,12 @@ import copy
 from collections import defaultdict, deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import pysyncobj
 import pysyncobj.node
 import pysyncobj.syncobj
 import pysyncobj.transport
-from typing_extensions import override
 
 NEVER_S = 1e9
 LEADER = 2

@@ -6,11 +6,10 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from signal import Signals
-from typing import Final
+from typing import Final, override
 
 import structlog
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.host.drivers.interface import Command

@@ -223,7 +223,6 @@ class HostAgent:
                     has_told_end = True
                     await self._tell_end(keeps_tasks=keeps_tasks)
         except ExceptionGroup as failures:
-            # Not `except*`: before Python 3.11.4, it wraps what it raises in a new group.
             raise _refusal_in(failures) from None
         if not has_told_end:
             await self._tell_end(keeps_tasks=keeps_tasks)

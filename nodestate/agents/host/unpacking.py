@@ -15,10 +15,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Event
-from typing import IO, Any, Final, NamedTuple, Self
+from typing import IO, Any, Final, NamedTuple, Self, override
 
 import zstandard
-from typing_extensions import override
 
 from nodestate.agents.host.tree import Access, Tree, UnsafeEntryError, is_among_logs
 from nodestate.errors import NodestateError

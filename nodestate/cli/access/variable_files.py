@@ -69,8 +69,8 @@ _FIELDS: Final = {
 """The JSON key for each HCL key."""
 _INTERPOLATION: Final = r"\$\{[^{}\n]*\}"
 _TOKEN: Final = re.compile(
-    rf"""(?:[\s,]|(?:\#|//).*|/\*(?s:.*?)\*/|(?!))*+
-    (?: (?P<text>"(?:{_INTERPOLATION}|\\.|[^"\\\n]|(?!))*+")
+    rf"""(?:[\s,]|(?:\#|//).*|/\*(?s:.*?)\*/)*+
+    (?: (?P<text>"(?:{_INTERPOLATION}|\\.|[^"\\\n])*+")
       | (?P<heredoc><<(?P<dash>-?)(?P<mark>\w+)[ \t]*\n
                     (?P<lines>(?:.*\n)*?)(?P<indent>[ \t]*)(?P=mark)[ \t]*$)
       | (?P<word>[\w.+-]+) | (?P<sign>[={{}}]) | (?P<end>\Z) | (?P<other>.) )""",

@@ -33,7 +33,7 @@ class _Icmp(NamedTuple):
     request_type: int
     reply_type: int
     receive_errors: tuple[int, int]
-    """Linux's option `IP_RECVERR` or `IPV6_RECVERR`, which Python 3.11 has no name for."""
+    """Linux's option `IP_RECVERR` or `IPV6_RECVERR`, which macOS has no name for."""
 
 
 _ICMP: Final = {

@@ -154,7 +154,7 @@ def _init(session: Session, file: str | None = None) -> None:
 # Job files: HCL, or the API's JSON with or without the `Job` wrapper.
 
 _READING: Final = "Error getting job struct"
-_HCL: Final = re.compile(r"(?>\s|(?:#|//)[^\r\n]*|/\*.*?\*/|(?!))*+(\w+)", re.DOTALL)
+_HCL: Final = re.compile(r"(?>\s|(?:#|//)[^\r\n]*|/\*.*?\*/)*+(\w+)", re.DOTALL)
 """Matches the first word of a file, after any comments. JSON starts with a brace."""
 
 

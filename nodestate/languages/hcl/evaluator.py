@@ -6,9 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
-
-from typing_extensions import override
+from typing import Any, Final, NamedTuple, TypeVar, override
 
 from nodestate.languages.hcl.functions import Function, refusal
 from nodestate.languages.hcl.syntax import (

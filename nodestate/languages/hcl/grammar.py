@@ -9,16 +9,14 @@ import re
 from collections.abc import Iterator
 from functools import cache
 from importlib.resources import files
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 from lark import Lark, Token, Tree
 from lark.exceptions import LarkError, UnexpectedToken
 from lark.lexer import Lexer
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.formats.texts import BYTE_ORDER_MARK, FILE_BYTES_MAX
-from nodestate.languages.ast_race import retry_ast_race
 from nodestate.languages.hcl.scanner import NESTING_MAX, Mode, Scanner
 from nodestate.languages.hcl.syntax import (
     Argument,
@@ -96,9 +94,7 @@ class _NoLexer(Lexer):
 def _parser() -> Lark:
     try:
         grammar = files("hcl2").joinpath("hcl2.lark").read_text("utf-8")
-        return retry_ast_race(
-            Lark,
-            grammar.replace("new_line_or_comment?", "") + _CORRECTIONS,
+        return Lark(grammar.replace("new_line_or_comment?", "") + _CORRECTIONS,
             parser="lalr",
             lexer=_NoLexer,
             start=["body", "expression"],

@@ -14,7 +14,6 @@ from lark import Lark, Token, Transformer, v_args
 from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
 
 from nodestate.errors import RequestError
-from nodestate.languages.ast_race import retry_ast_race
 from nodestate.languages.hcl.tree import Array, Body, Item, Other, Value, place
 
 TEXT_BYTES_MAX: Final = 64 << 10
@@ -189,12 +188,12 @@ class _Tree(Transformer[Token, Body]):
 
 @cache
 def _hcl_parser() -> Lark:
-    return retry_ast_race(Lark, _HCL, parser="lalr", transformer=_Tree())
+    return Lark(_HCL, parser="lalr", transformer=_Tree())
 
 
 @cache
 def _json_parser() -> Lark:
-    return retry_ast_race(Lark, _JSON, parser="lalr", transformer=_Tree())
+    return Lark(_JSON, parser="lalr", transformer=_Tree())
 
 
 def prepare() -> None:

@@ -28,7 +28,7 @@ _SIGNS: Final = {
     "=": "EQ", ":": "COLON", '"': "DBLQUOTE",
 }  # fmt: skip
 _CODE: Final = re.compile(
-    r"(?:[ \t\r]++|(?:#|//)[^\n]*+|/\*.*?\*/|(?!))*+(?:"
+    r"(?:[ \t\r]++|(?:#|//)[^\n]*+|/\*.*?\*/)*+(?:"
     r"(?P<_NL>\n)\n*+"
     r"|(?P<NAME>[^\W\d][\w-]*+)"
     r"|(?P<INT_LITERAL>(?<=\.)[0-9]++)"
@@ -40,10 +40,8 @@ _CODE: Final = re.compile(
     r"|(?P<end>\Z)|(?P<other>.))",
     re.DOTALL,
 )
-# The branch `(?!)` never matches. Without it, Python before 3.11.5 ends a possessive group in the
-# middle of its last, failed repetition.
-_QUOTED_TEXT: Final = re.compile(r'(?:[^"\\$%\n]++|\\.|\$\$\{|%%\{|[$%](?!\{)|(?!))++')
-_HEREDOC_TEXT: Final = re.compile(r"(?:[^$%\n]++|\$\$\{|%%\{|[$%](?!\{)|(?!))*+\n?")
+_QUOTED_TEXT: Final = re.compile(r'(?:[^"\\$%\n]++|\\.|\$\$\{|%%\{|[$%](?!\{))++')
+_HEREDOC_TEXT: Final = re.compile(r"(?:[^$%\n]++|\$\$\{|%%\{|[$%](?!\{))*+\n?")
 _SEQUENCE: Final = re.compile(r"[$%]\{~?")
 _LINE: Final = re.compile(r"[^\n]*+")
 _CLOSERS: Final = frozenset({"RPAR", "RSQB", "RBRACE"})

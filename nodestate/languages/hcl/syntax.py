@@ -2,10 +2,9 @@
 
 import difflib
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, override
 
 from msgspec import Struct
-from typing_extensions import override
 
 from nodestate.errors import TextError
 

@@ -2,9 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.languages.hcl.evaluator import Evaluator, Names, T
 from nodestate.languages.hcl.functions import FUNCTIONS, Function

@@ -13,7 +13,6 @@ from lark import Lark, Token, Transformer, v_args
 from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
 
 from nodestate.errors import RequestError
-from nodestate.languages.ast_race import retry_ast_race
 from nodestate.languages.query.tree import (
     AllOf,
     AnyOf,
@@ -310,8 +309,7 @@ class _ExpressionBuilder(Transformer[Token, Expression]):
 @cache
 def _parser() -> Lark:
     """Build the parser on first use, to keep imports fast."""
-    return retry_ast_race(
-        Lark, _GRAMMAR, parser="lalr", transformer=_ExpressionBuilder()
+    return Lark(_GRAMMAR, parser="lalr", transformer=_ExpressionBuilder()
     )
 
 

@@ -8,10 +8,9 @@ value that it points to. Such a template has no function that reads anything but
 import re
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, override
 
 import msgspec
-from typing_extensions import override
 
 from nodestate.languages.templating.printing import date_of
 from nodestate.languages.templating.rendering import check_calls, render_value

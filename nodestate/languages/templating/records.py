@@ -2,10 +2,9 @@
 
 from collections.abc import Mapping
 from enum import Enum, auto
-from typing import Literal
+from typing import Literal, override
 
 import msgspec
-from typing_extensions import override
 
 
 class Dependency(msgspec.Struct, frozen=True, order=True):

@@ -11,9 +11,9 @@ from nodestate.languages.templating.values import encoded
 _SPACE: Final = " \t\r\n"
 _SPACES: Final = re.compile(r"[ \t\r\n]*")
 _WORD: Final = re.compile(
-    r"""(?P<string>"(?:[^"\\\n]++|\\.|(?!))*+"|`[^`]*`)
-    |(?P<character>'(?:[^'\\\n]++|\\.|(?!))*+')
-    |(?P<number>(?:[-+0-9]|\.[0-9])(?:[eEpP][-+]|[\w.]|(?!))*+)
+    r"""(?P<string>"(?:[^"\\\n]++|\\.)*+"|`[^`]*`)
+    |(?P<character>'(?:[^'\\\n]++|\\.)*+')
+    |(?P<number>(?:[-+0-9]|\.[0-9])(?:[eEpP][-+]|[\w.])*+)
     |(?P<field>\.\w+)
     |(?P<variable>\$\w*)
     |(?P<name>\w+)

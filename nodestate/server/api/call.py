@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hmac import compare_digest
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, override
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
@@ -17,7 +17,6 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 from multidict import istr
-from typing_extensions import override
 
 from nodestate.acl.permissions import Identity
 from nodestate.clock import take_turn

@@ -11,14 +11,13 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, cast, override
 
 from aiohttp import StreamReader, web
 from aiohttp.abc import AbstractStreamWriter
 from aiohttp.hdrs import CONTENT_LENGTH
 from aiohttp.http import RawRequestMessage
 from aiohttp.web_protocol import RequestHandler
-from typing_extensions import override
 
 from nodestate.clock import Timer
 from nodestate.config.settings import ServerConfig

@@ -10,7 +10,6 @@ from functools import cache
 from itertools import pairwise
 from typing import Final
 
-from nodestate.languages.ast_race import retry_ast_race
 from nodestate.model.node import DrainStrategy, Node
 from nodestate.wire.nodes import (
     DrainSent,
@@ -51,7 +50,7 @@ def field_texts(record: type) -> dict[str, str]:
 @cache
 def _texts_by_class(module_name: str) -> dict[str, dict[str, str]]:
     try:
-        tree = retry_ast_race(ast.parse, inspect.getsource(sys.modules[module_name]))
+        tree = ast.parse(inspect.getsource(sys.modules[module_name]))
     except OSError:  # installed without sources: the document is valid without texts
         return {}
     return {

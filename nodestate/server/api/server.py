@@ -8,10 +8,9 @@ import socket
 import ssl
 from contextlib import closing
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 import uvloop
-from typing_extensions import override
 
 from nodestate.config.listening import listen_address
 from nodestate.config.settings import ServerConfig

@@ -16,9 +16,7 @@ them, such as a filtered list of allocations.
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
-
-from typing_extensions import override
+from typing import Any, Final, NamedTuple, override
 
 from nodestate.clock import IdSource
 from nodestate.fsm.keys import instance_keys, service_key, service_names_key

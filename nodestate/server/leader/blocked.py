@@ -13,9 +13,7 @@ vacancy, or until `unblock_skipped` has it tried on all nodes.
 from bisect import bisect_left, insort
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
-from typing import NamedTuple
-
-from typing_extensions import override
+from typing import NamedTuple, override
 
 from nodestate.fsm.state import EVALUATIONS, State
 from nodestate.fsm.tables import Change

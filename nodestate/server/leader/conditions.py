@@ -3,9 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 from itertools import islice
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.fsm.state import NODES
 from nodestate.model.command import SERVER, ExpireConditions

@@ -19,11 +19,10 @@ from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
-from typing import Final
+from typing import Final, override
 
 import msgspec
 from sortedcontainers import SortedList
-from typing_extensions import override
 
 from nodestate.fsm.disconnects import is_closed, is_retired
 from nodestate.fsm.state import ALLOCATIONS, State

@@ -2,9 +2,7 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS

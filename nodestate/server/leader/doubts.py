@@ -5,9 +5,7 @@ as the node's `doubted_until`, and so outlasts the leader.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.clock import give_way
 from nodestate.jobspec.agent_support import is_own_agent, runs_real_tasks

@@ -2,10 +2,9 @@
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES

@@ -11,9 +11,7 @@ in the log the proposal comes after any entry that marks them down.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.clock import give_way
 from nodestate.errors import NoLeaderError, OutcomeUnknownError

@@ -7,11 +7,10 @@ is over. The next pass then tries the record, and releases it unless it raises a
 
 from collections.abc import Awaitable, Callable, KeysView, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, override
 
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
-from typing_extensions import override
 
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError

@@ -7,10 +7,9 @@ heartbeat needs a write, and what happens when a heartbeat meets an entry that i
 import hmac
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.clock import give_way
 from nodestate.errors import NoLeaderError, OutcomeUnknownError

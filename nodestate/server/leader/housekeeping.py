@@ -8,10 +8,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX, NO_JOB, expired_accessors
 from nodestate.clock import Backoff, in_slices, wait_or_set

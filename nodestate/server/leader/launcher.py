@@ -9,9 +9,7 @@ once.
 import math
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Sequence
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.clock import in_slices
 from nodestate.errors import TextError

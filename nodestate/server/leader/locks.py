@@ -1,9 +1,7 @@
 """Frees a lock once its holder has not renewed it for two TTLs plus the lock's delay."""
 
 from collections.abc import Sequence
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.fsm.state import LEASES, VARIABLES
 from nodestate.model.command import SERVER, ExpireLocks

@@ -3,10 +3,9 @@
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.clock import Pace, in_slices
 from nodestate.fsm.state import JOBS, NODES, State

@@ -3,9 +3,7 @@
 from collections.abc import Sequence
 from functools import partial
 from hashlib import sha256
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.errors import NodestateError, NoLeaderError
 from nodestate.fsm.state import VARIABLES, State

@@ -7,10 +7,9 @@ preview does not delay the holds that node rules put on nodes.
 from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Final
+from typing import Final, override
 
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.clock import Backoff, in_slices
 from nodestate.fsm.node_rules import strategy_of

@@ -5,9 +5,7 @@ A service sets a record aside when handling it raises an exception (`server/lead
 
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from nodestate.clock import Pace, in_slices
 from nodestate.fsm.state import JOBS, NODES, SETTINGS

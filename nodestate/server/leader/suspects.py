@@ -5,9 +5,7 @@ done: the job is to blame if every node that it could use has raised, and otherw
 """
 
 from contextvars import ContextVar
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.fsm.state import State
 from nodestate.model.job import Job, JobKey

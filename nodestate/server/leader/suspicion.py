@@ -5,9 +5,7 @@ A wrong suspicion costs a node some requests and new work, and ends with its nex
 """
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.clock import give_way
 from nodestate.errors import NoLeaderError, OutcomeUnknownError

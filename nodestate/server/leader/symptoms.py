@@ -3,9 +3,7 @@
 Those are a flapping node, unhealthy drivers or devices, and tasks that fail to start.
 """
 
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.clock import Pace, in_slices
 from nodestate.fsm.state import ALLOCATIONS, NODES, SETTINGS, State

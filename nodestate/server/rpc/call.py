@@ -2,9 +2,7 @@
 
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.acl.permissions import nodes_with_secret
 from nodestate.acl.tasks import claims_of

@@ -5,9 +5,7 @@ import math
 import socket
 from collections import Counter
 from collections.abc import Callable
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.config.listening import listen_address
 from nodestate.errors import ConfigError, FrameError, listening_reason

@@ -9,10 +9,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, override
 
 import structlog
-from typing_extensions import override
 
 from nodestate.client.times import in_seconds
 from nodestate.config.sources import load_config

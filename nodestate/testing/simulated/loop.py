@@ -10,10 +10,9 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, override
 
 import msgspec
-from typing_extensions import override
 
 T = TypeVar("T")
 
@@ -264,7 +263,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
     def end(self) -> None:
         """Cancel the tasks that `run_until` has left, and close the loop."""
         self.callback_count = 0
-        # From Python 3.12 on, aiohttp makes tasks without asking the loop.
+        # aiohttp makes tasks without asking the loop.
         self._tasks += asyncio.all_tasks(self).difference(self._tasks)
         with self.as_running():
             self._end_all()
@@ -329,9 +328,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
             handle_count += 1
             handle = self._ready.popleft()
             if not handle.is_cancelled:
-                # In Python 3.11.7, a callback of `start_server` raises if its handler is cancelled.
-                with suppress(asyncio.CancelledError):
-                    self._run_one(handle)
+                self._run_one(handle)
         for task in self._tasks:
             if not task.done():
                 _close(task)

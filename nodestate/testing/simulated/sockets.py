@@ -8,9 +8,7 @@ import errno
 import socket
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
-from typing import Any, Final
-
-from typing_extensions import override
+from typing import Any, Final, override
 
 from nodestate.interfaces import Connection
 from nodestate.testing.simulated.loop import VirtualTimeLoop

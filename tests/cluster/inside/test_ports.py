@@ -8,9 +8,9 @@ import os
 import random
 import shutil
 import time
+from typing import override
 
 import pytest
-from typing_extensions import override
 
 from cluster.inside import stand_ins as lab
 from cluster.inside.orders import Action, DiskOrder, Effect, OrderFile, Orders

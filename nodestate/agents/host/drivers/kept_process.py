@@ -22,9 +22,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Final
-
-from typing_extensions import override
+from typing import Final, override
 
 from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory, boot_id

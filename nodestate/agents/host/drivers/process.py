@@ -10,10 +10,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from secrets import token_hex
-from typing import Final
+from typing import Final, override
 
 import structlog
-from typing_extensions import override
 
 from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory

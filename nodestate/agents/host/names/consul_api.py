@@ -5,14 +5,13 @@ import logging
 import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Final, override
 
 import msgspec
 import structlog
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from multidict import MultiMapping
-from typing_extensions import override
 
 from nodestate.agents.host.names.askers import Askers
 from nodestate.agents.host.names.catalog import RENEW_S, Catalog, Known

@@ -11,7 +11,7 @@ from typing import Final
 from nodestate.errors import NodestateError
 
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_./]*")
-_PART: Final = re.compile(r"""[^"'#]+|'[^']*'|"(?:[^"\\]|\\.|(?!))*+\"""")
+_PART: Final = re.compile(r"""[^"'#]+|'[^']*'|"(?:[^"\\]|\\.)*+\"""")
 _CONTROL: Final = re.compile(r"[\x00-\x1f]")
 _NO_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
 

@@ -52,7 +52,7 @@ DISPATCH_META_BYTES_MAX: Final = 256 << 10
 """The maximum size of a dispatch's encoded meta. It is limited because the meta is part of the
 child job, which is sent with each of its allocations."""
 
-_BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4}|(?!))*+")
+_BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4})*+")
 
 
 async def dispatch_job(call: HttpCall) -> Reply:
