@@ -11,7 +11,7 @@ import random
 import time
 import uuid
 from collections.abc import Callable, Generator
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 from weakref import WeakKeyDictionary
 
 from nodestate.system.portable import sleepless_s
@@ -161,7 +161,6 @@ class SystemIdSource:
 # However many such tasks there are, the loop makes a turn after each slice. So a hundred lists that
 # are built at the same time delay a small read by a slice or two, and not by a hundred.
 
-T = TypeVar("T")
 
 SLICE_S_MAX: Final = 0.004
 """How long work may run before it yields to the event loop; the last step may overrun."""
@@ -210,7 +209,7 @@ class Pace:
             self._begin()
 
 
-async def in_slices(work: Generator[None, None, T], clock: Clock) -> T:
+async def in_slices[T](work: Generator[None, None, T], clock: Clock) -> T:
     """Run a generator that yields after each step, pausing between slices; return its result."""
     pace = Pace(clock)
     while True:

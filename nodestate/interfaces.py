@@ -11,7 +11,7 @@ from collections.abc import (
     Sequence,
 )
 from enum import Enum, StrEnum, auto
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -20,8 +20,6 @@ from nodestate.model.command import Command
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import IdempotencyKey, Outcome
 from nodestate.watches.observers import Observer
-
-T = TypeVar("T")
 
 
 class Role(StrEnum):
@@ -402,7 +400,7 @@ class AgentCalls(Protocol):
 
     def call_for_list(
         self, key: NodeKey, method: str, body: dict[str, Any], list_key: str, /
-    ) -> AsyncGenerator[list[Any], None]:
+    ) -> AsyncGenerator[list[Any]]:
         """Call `method`, and yield the reply's list under `list_key` in parts, however long."""
 
     async def open(
@@ -494,7 +492,7 @@ class DiskFile(Protocol):
         data: bytes,
         *,
         trailer: bytes = b"",
-        note: "tuple[DiskFile, bytes] | None" = None,
+        note: tuple[DiskFile, bytes] | None = None,
     ) -> None:
         """Write `data` at `offset` and sync, then write `trailer` after it without a sync.
 
@@ -633,7 +631,7 @@ class Disk(Protocol):
     async def read_piece(self, name: str, offset: int, length: int) -> bytes:
         """Read `length` bytes from `offset` on, or fewer at the end, without blocking the loop."""
 
-    async def compute(self, work: Callable[[], T]) -> T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         """Run `work` on another thread, and return its result.
 
         Use this for work on many bytes that releases the interpreter lock, such as compression or

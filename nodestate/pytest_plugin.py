@@ -39,7 +39,7 @@ def pytest_configure(config: "pytest.Config") -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any]:
     """Set the environment before a test's first fixture, and restore it after the last.
 
     Some clients read `no_proxy` only once. And a fixture that runs before the servers' fixture must
@@ -135,7 +135,7 @@ def nodestate_proxy(
 # This uses the older kind of hook wrapper, because the plugin is also loaded by runs that need no
 # server, and those may have any release of pluggy.
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
     """Add the requests of the tool under test to the report of a failed test.
 
     The servers' logs are added if there were no requests, or if a server is not running.

@@ -126,7 +126,7 @@ class Block(NamedTuple):
         is_later = self.is_later or field.key not in self.schema.blank
         return "later" if is_later else WORKS
 
-    def inner(self) -> dict[str, "Block"]:
+    def inner(self) -> dict[str, Block]:
         found = {}
         for name, field in self.schema.fields.items():
             if field.schema and self.support(field) in (WORKS, "later"):
@@ -138,7 +138,7 @@ class Block(NamedTuple):
                 found[name] = Block(kind, field.schema, *path, is_later)
         return found
 
-    def walk(self) -> Iterator["Block"]:
+    def walk(self) -> Iterator[Block]:
         yield self
         for one in self.inner().values():
             yield from one.walk()

@@ -96,7 +96,7 @@ class HttpClient:
                 connection.sendall(sent)
                 while piece := connection.recv(1 << 16):
                     received += piece
-            except (ConnectionError, TimeoutError):
+            except ConnectionError, TimeoutError:
                 # The server may close the connection midway; what it sent until then still counts.
                 pass
             return bytes(received)

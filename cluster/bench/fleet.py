@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
 from statistics import mean
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 import uvloop
@@ -33,8 +33,6 @@ from cluster.bench.steps import CLIENTS, has_placed, job
 from cluster.checkers.growth import memory_mib
 from nodestate.local.ending import ClusterError
 from nodestate.system.portable import allow_open_files
-
-T = TypeVar("T")
 
 PER_NODE: Final = 5
 PER_JOB: Final = 50
@@ -228,7 +226,7 @@ class Fleet:
         )
         self.placed = {id_ for one in self.agents for id_ in one.running}
 
-    async def insist(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def insist[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Retry a request that fails, as requests do during an election."""
         for _ in range(ATTEMPTS_MAX - 1):
             try:

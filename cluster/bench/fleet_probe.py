@@ -88,7 +88,7 @@ class FleetProbe:
             async with self._session.put(url, json=body, timeout=TIMEOUT) as answer:
                 answer.raise_for_status()
                 await answer.read()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
         now_s = time.monotonic()
         if now_s - self._written_s >= OUTAGE_S_MIN:
@@ -100,7 +100,7 @@ class FleetProbe:
     async def _are_agents_connected(self) -> bool:
         try:
             found = [await self._gauges(one.url) for one in self._cluster.servers]
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
         waiting_count = sum(one[WAITING] for one in found)
         return waiting_count >= self._waiting_count_min and any(

@@ -204,7 +204,7 @@ class _Round:
                 looping.set()
 
     @asynccontextmanager
-    async def trial(self, side: str, nodes: int) -> AsyncIterator["Trial"]:
+    async def trial(self, side: str, nodes: int) -> AsyncIterator[Trial]:
         with self.sides[side]() as cluster:
             cluster.use_default_ttls()
             cluster.start_processes()

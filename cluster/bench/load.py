@@ -152,7 +152,7 @@ class LoadPlan(msgspec.Struct, frozen=True):
                         await read_body(reader, head)
                         took_s.append(time.monotonic() - asked_s)
                         load.refused += not 200 <= int(head[9:12]) < 300
-            except (OSError, asyncio.IncompleteReadError, ValueError):
+            except OSError, asyncio.IncompleteReadError, ValueError:
                 load.broken += 1
 
         within_s = self.seconds + ANSWER_S_MAX if self.seconds else LOAD_S_MAX

@@ -157,7 +157,7 @@ def _visit(dns_port: int) -> str:
         address = f"127.0.0.1:{records[0][0].port}"
         with answer_to(Request("GET", "/"), address) as answer:
             return answer.read().decode()
-    except (OSError, HTTPException, exception.Timeout):
+    except OSError, HTTPException, exception.Timeout:
         return ""
 
 

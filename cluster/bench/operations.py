@@ -180,7 +180,7 @@ class _RollingRestart:
                     outcome = "acknowledged" if answer.status == 200 else "failed"
                 except aiohttp.ClientConnectorError:
                     outcome = "refused"
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     outcome = "failed"
                 self.moments_s[outcome].append(time.monotonic())
                 if outcome == "acknowledged":

@@ -67,7 +67,7 @@ async def _write_raw(address: str, machine: _Machine) -> _WriteResult:
         try:
             head = await reader.readuntil(b"\r\n\r\n")
             await read_body(reader, head)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             return _WriteResult.UNKNOWN
     if head.startswith(b"HTTP/1.1 200"):
         return _WriteResult.SERVED

@@ -205,7 +205,7 @@ async def answers(
             async with session.get(url, params=asked, timeout=timeout) as answer:
                 answer.raise_for_status()
                 found, index = await answer.json(), answer.headers["X-Nomad-Index"]
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             await asyncio.sleep(RETRY_S)
         else:
             yield found

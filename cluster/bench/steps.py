@@ -78,7 +78,7 @@ class Run:
         writes = (job(name, count, **more) for name, count in jobs.items())
         await in_parallel(map(self.leader.send, writes), CLIENTS)
         await self.until(self.is_idle)
-        await in_parallel(map(check, jobs, jobs.values()), CLIENTS)
+        await in_parallel(map(check, jobs, jobs.values(), strict=True), CLIENTS)
 
     async def drain(self, deadline_ns: int, **more: object) -> None:
         """Drain every tenth node, and wait until its work is placed elsewhere."""

@@ -251,7 +251,7 @@ class Judge:
     # After each tick
 
     def on_tick(
-        self, server_id: str, engine: Engine, journal: Journal, seen: "Seen"
+        self, server_id: str, engine: Engine, journal: Journal, seen: Seen
     ) -> None:
         """Check a new leader, and an advanced commit index."""
         is_leader, term = engine.is_leader(), engine.term()

@@ -19,7 +19,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 from msgspec.structs import fields, replace
@@ -78,8 +78,6 @@ LOG_PROMISES: Final = (
     raft.ENDINGS,
     raft.NO_SURPRISE,
 )
-
-T = TypeVar("T")
 
 
 def add_run_arguments(run: argparse.ArgumentParser) -> None:
@@ -334,9 +332,7 @@ def play_seeds(
         gc.collect(0)
 
 
-def in_workers(
-    calls: Iterator[Callable[[], T]], worker_count: int
-) -> Generator[T, None, None]:
+def in_workers[T](calls: Iterator[Callable[[], T]], worker_count: int) -> Generator[T]:
     """Run calls in worker processes that end with the caller; yield results as they complete.
 
     With one worker, the calls run in this process.
@@ -354,7 +350,7 @@ def in_workers(
                 done, pending = wait(pending, return_when=FIRST_COMPLETED)
                 pending.update(map(pool.submit, itertools.islice(calls, len(done))))
                 yield from (future.result() for future in done)
-        except (KeyboardInterrupt, GeneratorExit):
+        except KeyboardInterrupt, GeneratorExit:
             for worker in multiprocessing.active_children():
                 worker.terminate()
             raise

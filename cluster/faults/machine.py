@@ -33,7 +33,7 @@ READ_BUFFER_BYTES: Final = 2048
 _STREAMS: Final = "the simulation has streams, as TCP makes them of packets"
 
 
-def real_stage(act: Act) -> "RealStage":
+def real_stage(act: Act) -> RealStage:
     return cast("RealStage", act.stage)
 
 

@@ -141,12 +141,12 @@ class LabCalls:
 class LabPath(pathlib.PosixPath):
     """A path whose renames and removals go through `LabCalls`; used for the history's file."""
 
-    calls: "LabCalls"
+    calls: LabCalls
     """The system calls that all instances use. They must be set once in each process, before the
     first `LabPath` is made."""
 
     @override
-    def replace(self, target: "str | os.PathLike[str]") -> "LabPath":
+    def replace(self, target: str | os.PathLike[str]) -> LabPath:
         replaced = LabPath(target)
         self.calls.replace(self, replaced)
         return replaced

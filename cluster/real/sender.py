@@ -128,7 +128,7 @@ class HttpSender:
         try:
             async with self._session.get(url, timeout=timeout) as reply:
                 content = await reply.read()
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
         return Got(reply.headers, content) if reply.status == 200 else None
 

@@ -178,7 +178,7 @@ class Uplink:
         try:
             async with asyncio.timeout(request.timeout_s + request.wait_s):
                 reply = await asyncio.shield(asking)
-        except (TimeoutError, ConnectionError, OutcomeUnknownError):
+        except TimeoutError, ConnectionError, OutcomeUnknownError:
             is_open = request.repeat is not Repeat.HARMLESS
             failure = OutcomeUnknownError if is_open else UnreachableError
             raise failure(f"no answer from {address}") from None

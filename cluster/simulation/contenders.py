@@ -60,7 +60,7 @@ class Contenders:
         self._steps.append(step)
         self._lives.append(self._stage.begin(self._contender(step).live()))
 
-    def _contender(self, step: Contend) -> "_Contender":
+    def _contender(self, step: Contend) -> _Contender:
         return _Contender(self._stage, step, self.tenures, self._requests)
 
     async def demand_freedom(self) -> None:

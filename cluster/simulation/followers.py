@@ -63,7 +63,7 @@ async def get_list(
     limit_s = 2 * (server.config.propose_timeout_s + max(WAITS_MS) / 1000)
     try:
         return await stage.sender.ask_once(f"{path}?{query}", server, serve(), limit_s)
-    except (NoLeaderError, OutcomeUnknownError):
+    except NoLeaderError, OutcomeUnknownError:
         return None
     except ProblemError as error:
         if error.problem.status != 503:

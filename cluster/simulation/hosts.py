@@ -64,7 +64,7 @@ START_AGAIN_S: Final = 2.0
 SLOW_SYNC_S: Final = 0.4
 ASK_EVERY_S: Final = 0.1
 
-_HOST: Final[ContextVar["Host | None"]] = ContextVar("host", default=None)
+_HOST: Final[ContextVar[Host | None]] = ContextVar("host", default=None)
 
 
 class SimulatedHosts(SimulatedJobs):
@@ -621,7 +621,7 @@ class _AgentLog:
     def __init__(self, *_: object, **__: object) -> None:
         pass
 
-    def bind(self, **_: object) -> "_AgentLog":
+    def bind(self, **_: object) -> _AgentLog:
         return self
 
     def __getattr__(self, level: str) -> Any:

@@ -115,6 +115,6 @@ class InventoryTools:
         limit_s = WAITS_MAX * server.config.propose_timeout_s
         try:
             reply = await self._stage.sender.ask_once(path, server, asking, limit_s)
-        except (NoLeaderError, OutcomeUnknownError):
+        except NoLeaderError, OutcomeUnknownError:
             return False
         return reply.status == HTTPStatus.OK

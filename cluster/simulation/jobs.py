@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from hashlib import sha256
-from typing import Any, Final, NamedTuple, TypeVar, override
+from typing import Any, Final, NamedTuple, override
 
 import msgspec
 from msgspec.structs import replace
@@ -97,8 +97,6 @@ REPORT_PART_BYTES_MAX: Final = 8 << 10
 """The size limit for one part of an agent's report, such as an allocation. This limit and
 `REPORT_ALLOCATIONS_MAX` replace the servers' own. They are low, so that dozens of allocations
 exceed them."""
-
-T = TypeVar("T")
 
 
 class _Saved(NamedTuple):
@@ -437,7 +435,7 @@ class _DirectLink(HttpLink):
 
         await self._write(node, update)
 
-    async def _write(
+    async def _write[T](
         self,
         node: Identity,
         serve: Callable[..., Coroutine[Any, Any, T]],

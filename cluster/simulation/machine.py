@@ -111,7 +111,7 @@ class Happening(NamedTuple):
 
     at_s: float
     kind: Literal["start", "stop", "signal", "kill", "command", "end"]
-    run: "SimulatedRun"
+    run: SimulatedRun
     detail: Any
     """The signal's number, the command's words, or the exit code."""
     cause: Cause
@@ -120,7 +120,7 @@ class Happening(NamedTuple):
 class Hang:
     """A switch that makes a part of a machine hang; waiting calls go on when the hang ends."""
 
-    def __init__(self, machine: "SimulatedMachine") -> None:
+    def __init__(self, machine: SimulatedMachine) -> None:
         self.over_s = -math.inf
         """When the latest hang ended; infinite while a hang lasts."""
         self._loop = machine.loop
@@ -217,7 +217,7 @@ class SimulatedMachine:
             has_address=lambda address: address not in self._former_addresses,
         )
 
-    def alive(self, task: str = "") -> list["SimulatedRun"]:
+    def alive(self, task: str = "") -> list[SimulatedRun]:
         """Return the running processes of the tasks named `task`, or by default of all tasks."""
         return [one for one in self.runs if one.exit is None and task in ("", one.task)]
 
@@ -251,7 +251,7 @@ class SimulatedMachine:
         (self._identity,) = identities(self._fleet)
         self.struck["addresses changed"] += 1
 
-    def has_dead_ports(self, run: "SimulatedRun") -> bool:
+    def has_dead_ports(self, run: SimulatedRun) -> bool:
         """Say whether a run's ports are on an address that the machine no longer has."""
         addresses = addresses_of(run.assignment).values()
         return not self._former_addresses.isdisjoint(addresses)
@@ -442,7 +442,7 @@ class MemoryFolders:
     def ids(self) -> list[str]:
         return sorted(self.made)
 
-    def has_data_of(self, run: "SimulatedRun") -> bool:
+    def has_data_of(self, run: SimulatedRun) -> bool:
         return any(run in runs for runs in self.written.values())
 
     def is_short_of_room(self, _needed_mb: int = 0, /) -> bool:

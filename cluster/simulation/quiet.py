@@ -18,7 +18,7 @@ class QuietLogger:
     def info(self, event: str, **_: object) -> None:
         """Do nothing."""
 
-    def bind(self, **_: object) -> "QuietLogger":
+    def bind(self, **_: object) -> QuietLogger:
         return self
 
     debug = warning = critical = info

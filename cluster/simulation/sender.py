@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from http import HTTPStatus
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar, override
+from typing import Any, Final, override
 from zlib import crc32
 
 import msgspec
@@ -64,8 +64,6 @@ from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.loop import START_NS
 from nodestate.watches.watch import record_key, table_key
 from nodestate.wire.problems import ProblemError
-
-T = TypeVar("T")
 
 DATACENTER: Final = "dc1"
 SECRET: Final = bytes(32)
@@ -202,7 +200,7 @@ class DirectSender:
             await self.ask_once("a key's removal", asked, removing, limit_s)
             self._judge.count("root keys removed")
 
-    async def ask_once(
+    async def ask_once[T](
         self,
         what: str,
         server: SimulatedServer,
@@ -277,7 +275,7 @@ class DirectSender:
         return reply._replace(knows_leader=_KNOWS_LEADER in headers)
 
 
-async def ask_blocking(server: SimulatedServer, asked: Coroutine[Any, Any, T]) -> T:
+async def ask_blocking[T](server: SimulatedServer, asked: Coroutine[Any, Any, T]) -> T:
     """Run a request without a deadline; cancelling the caller cancels the request."""
     task = server.process.spawn(asked)
     try:

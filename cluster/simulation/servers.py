@@ -204,7 +204,7 @@ class SimulatedServer:
     """
 
     def __init__(
-        self, cluster: "SimulatedCluster", name: str, rng: random.Random
+        self, cluster: SimulatedCluster, name: str, rng: random.Random
     ) -> None:
         config = cluster.configs[name]
         self.config = config

@@ -83,7 +83,7 @@ class Rule(msgspec.Struct, frozen=True):
     label: str
     policy: str = ""
     capabilities: tuple[Capability, ...] = ()
-    variables: tuple["Rule", ...] = ()
+    variables: tuple[Rule, ...] = ()
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):

@@ -182,7 +182,7 @@ def _named_task(secret: str) -> tuple[str, str] | None:
             return named.nomad_allocation_id, named.nomad_task
         _, allocation_id, task, _ = secret.split(".")
         return allocation_id, urlsafe_b64decode(task + "==").decode()
-    except (ValueError, RecursionError, msgspec.MsgspecError):
+    except ValueError, RecursionError, msgspec.MsgspecError:
         return None
 
 

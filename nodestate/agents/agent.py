@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import Final, TypeVar, override
+from typing import Final, override
 
 from msgspec.structs import replace
 
@@ -56,8 +56,6 @@ counts as gone."""
 _GONE: Final = {403: NODE_SECRET_MISMATCH, 404: NODE_NOT_FOUND}
 """By HTTP status, the error texts that answer a heartbeat if its node no longer exists. Only the
 leader gives them. The status is 403 if the caller may not read nodes."""
-
-T = TypeVar("T")
 
 
 class Tally:
@@ -777,7 +775,7 @@ class NodeAgent:
         self._tally.report_count += 1
         self._tally.reported_allocation_count += len(machines)
 
-    def _ask(self, question: Callable[[Link], Awaitable[T]]) -> Awaitable[T]:
+    def _ask[T](self, question: Callable[[Link], Awaitable[T]]) -> Awaitable[T]:
         return self._servers.ask(self.identity.number, question)
 
     async def _succeeds(self, asking: Awaitable[object]) -> bool:

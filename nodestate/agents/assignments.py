@@ -186,7 +186,7 @@ class Report(Record, frozen=True, kw_only=True):
     task_states: dict[str, TaskState]
     deployment_status: DeploymentStatus | None = None
 
-    def shortened(self) -> "Report":
+    def shortened(self) -> Report:
         """Return a smaller copy of the report, for when a server has refused this one.
 
         The copy has the newer half of each task's events or, if there are no events, half of the

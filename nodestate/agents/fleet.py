@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
@@ -50,8 +50,6 @@ POLL_S: Final = 0.3
 heartbeat timers."""
 READ_POLL_S: Final = 0.02
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 _CONSISTENT: Final = Query(consistent=True)
 _COUNTED: Final = (PENDING, RUNNING, COMPLETE, FAILED, LOST)
@@ -63,7 +61,9 @@ def connections_needed(spec: FleetSpec) -> int:
     return spec.node_count * (2 if spec.shows_life else 1) + CONNECTIONS_SPARE
 
 
-async def in_turns(items: Iterable[T], call: Callable[[T], Awaitable[R]]) -> list[R]:
+async def in_turns[T, R](
+    items: Iterable[T], call: Callable[[T], Awaitable[R]]
+) -> list[R]:
     """Make a call for each item, `CALLS_AT_ONCE_MAX` at a time."""
     places = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
 

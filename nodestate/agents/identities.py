@@ -52,7 +52,7 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
     shows_life: bool = False
     """Whether each node keeps a WebSocket open and answers the servers' pings, as a real agent
     does."""
-    nodes: tuple["Identity", ...] = ()
+    nodes: tuple[Identity, ...] = ()
     """All `node_count` nodes, for a fleet whose nodes differ. If it is empty, the nodes are derived
     from the other fields."""
 

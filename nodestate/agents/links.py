@@ -122,7 +122,7 @@ class HttpLink:
         and `is_new_address` decide whether the node may join another cluster."""
         self._parts = {self.address: self}
 
-    async def split(self) -> Sequence["HttpLink"]:
+    async def split(self) -> Sequence[HttpLink]:
         """Return a link for each server that this link's address resolves to.
 
         If the DNS lookup fails, return the links from the last lookup that worked.
@@ -132,7 +132,7 @@ class HttpLink:
             self._parts = {x: known.get(x) or self._part(x) for x in sorted(servers)}
         return list(self._parts.values())
 
-    def _part(self, server: str) -> "HttpLink":
+    def _part(self, server: str) -> HttpLink:
         calls = transport_of(self._client).only_to(server)
         part = HttpLink(
             self._client, self._join_secret, first_secret=self._first_secret

@@ -9,7 +9,7 @@ import asyncio
 import ssl
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -50,8 +50,6 @@ _REFUSALS: Final = {
 }
 """The HTTP status that stands for each refusal, found by its text because RPC errors have no code.
 After any other error, the next server is tried."""
-
-T = TypeVar("T")
 
 
 class _Listed(Record, frozen=True, kw_only=True):
@@ -151,7 +149,7 @@ class RpcLink:
                 node, "ServiceRegistration.DeleteByID", {"ID": id_}, Record
             )
 
-    async def _call(
+    async def _call[T](
         self,
         node: Identity,
         method: str,

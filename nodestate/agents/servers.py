@@ -17,7 +17,7 @@ from contextlib import (
     suppress,
 )
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from nodestate.client.servers import LOOK_UP_EVERY_S
 from nodestate.clock import Backoff, Clock, IdSource
@@ -50,15 +50,11 @@ UNSURE_S: Final = 20.0
 UNSURE_WAIT_S_MIN: Final = 3.0
 FIRST_LOOK_UP_S_MAX: Final = 2.0
 
-T = TypeVar("T")
-C = TypeVar("C")
-C_co = TypeVar("C_co", covariant=True)
-"""The client or link for one server."""
-Split = Callable[[C], Awaitable[Sequence[C]]]
+type Split[C] = Callable[[C], Awaitable[Sequence[C]]]
 """Returns a client for each server behind one client's address: a DNS name may have several."""
 
 
-class View(Generic[C]):
+class View[C]:
     """Tracks which servers answer one agent, and which of them the agent uses now: its home.
 
     All the agent's calls and its WebSocket share the view, and go to the home. A server that is
@@ -261,7 +257,7 @@ class View(Generic[C]):
         return True
 
 
-class Servers(Generic[C_co]):
+class Servers[C]:
     """Makes calls to a cluster's servers, with failover and back-off, for one or many nodes.
 
     `error_count` and `last_error` record failed calls. `latency_s` simulates a slow network.
@@ -273,7 +269,7 @@ class Servers(Generic[C_co]):
 
     def __init__(
         self,
-        clients: Sequence[C_co],
+        clients: Sequence[C],
         *,
         clock: Clock,
         ids: IdSource,
@@ -283,7 +279,7 @@ class Servers(Generic[C_co]):
         assert clients, "a fleet needs a server to talk to"
         self._clients = clients
         new_backoff = partial(Backoff, BACKOFF_S_MIN, BACKOFF_S_MAX)
-        self._backoffs: defaultdict[C_co, Backoff] = defaultdict(new_backoff)
+        self._backoffs: defaultdict[object, Backoff] = defaultdict(new_backoff)
         self._clock = clock
         self._ids = ids
         self._on_error = on_error
@@ -295,7 +291,7 @@ class Servers(Generic[C_co]):
         self.views: dict[int, View[Any]] = {}
         self.beating: AbstractAsyncContextManager[None] = nullcontext()
 
-    def apart(self) -> "Servers[C_co]":
+    def apart(self) -> Servers[C]:
         """Return a `Servers` with the same servers and views, but with back-offs of its own.
 
         It is for a caller whose failed calls must not delay the agent's other calls.
@@ -304,10 +300,10 @@ class Servers(Generic[C_co]):
         other.views = self.views
         return other
 
-    async def ask(
+    async def ask[T](
         self,
         number: int,
-        question: Callable[[C_co], Awaitable[T]],
+        question: Callable[[C], Awaitable[T]],
         *,
         is_urgent: bool = False,
     ) -> T:
@@ -370,7 +366,7 @@ class Servers(Generic[C_co]):
         """Sleep with jitter, so that nodes do not retry in step."""
         await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))
 
-    def _turns(self, number: int) -> list[C_co]:
+    def _turns(self, number: int) -> Sequence[C]:
         """Return the servers in the order in which a node tries them, its preferred server first.
 
         The order of the others varies by node, so that a failed server's nodes spread evenly.

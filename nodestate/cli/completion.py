@@ -141,7 +141,7 @@ def _values(wanted: str) -> list[str]:
 def _parsed(flags: Flags, typed: Sequence[str]) -> argparse.Namespace | None:
     try:
         return flags.parse(typed)
-    except (HelpWantedError, UsageError):
+    except HelpWantedError, UsageError:
         return None
 
 
@@ -150,7 +150,7 @@ async def _ids(session: Session, kind: str, begun: str) -> list[str]:
     try:
         async with asyncio.timeout(ANSWER_S_MAX), session.client() as client:
             found = await client.search.by_prefix(begun, kind)
-    except (CommandError, NodestateError, TimeoutError):
+    except CommandError, NodestateError, TimeoutError:
         return []
     ids = found.matches.get(kind) or ()
     # The servers match a UUID in any letter case, and ignore the last digit of a prefix with an odd

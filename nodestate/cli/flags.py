@@ -52,7 +52,7 @@ class Flag(msgspec.Struct, frozen=True):
     heading: str = ""
     may_be_empty: bool = False
     """Whether an empty value means "none". Otherwise it is refused; see `Flags.first_empty`."""
-    expand: Callable[["Flags", str], list[str]] | None = None
+    expand: Callable[[Flags, str], list[str]] | None = None
     """A function that turns the flag's value into further flags, as `-config` does with a file.
     These flags are parsed before the typed ones."""
 

@@ -10,7 +10,7 @@ that the rest of the command is about that record.
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -40,9 +40,6 @@ from nodestate.model.node_id import KEY_LENGTH, typed_digits
 from nodestate.model.text import quoted
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.work import Allocation, JobStub
-
-T = TypeVar("T", NodeStub, Allocation, Evaluation, Deployment)
-Work = TypeVar("Work", Allocation, Evaluation, Deployment)
 
 PREFIX_LENGTH_MIN: Final = 2
 _TOO_SHORT: Final = "Identifier must contain at least two characters."
@@ -203,7 +200,9 @@ def searchable(text: str) -> str:
     return text[:-1] if digits % 2 else text
 
 
-def with_prefix(listed: Sequence[T], text: str) -> list[T]:
+def with_prefix[T: (NodeStub, Allocation, Evaluation, Deployment)](
+    listed: Sequence[T], text: str
+) -> list[T]:
     """Return the records whose id has the whole prefix, even the digit that `searchable` dropped.
 
     Letter case is ignored, since a node's id keeps the case in which it was registered.
@@ -326,7 +325,7 @@ def status_text(status: str, *, is_stopped: bool) -> str:
 # Allocations, evaluations and deployments
 
 
-async def find_by_id(
+async def find_by_id[Work: (Allocation, Evaluation, Deployment)](
     session: Session,
     client: Client,
     text: str,

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
@@ -145,13 +145,13 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         except OSError as error:
             raise CommandError(f"{path}: cannot be read: {error.strerror}") from error
 
-    def with_args(self, **values: object) -> "Session":
+    def with_args(self, **values: object) -> Session:
         """Return a copy in which these flags have other values."""
         args = argparse.Namespace()
         vars(args).update(vars(self.args), **values)  # a flag may be called `self`
         return msgspec.structs.replace(self, args=args)
 
-    def client(self, cluster_id: str = "") -> "Client":
+    def client(self, cluster_id: str = "") -> Client:
         """Return a client for the servers that flags or environment name.
 
         Each server is tried once, so that an interactive user sees errors quickly.
@@ -184,7 +184,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         with contextlib.suppress(OSError):
             self.console.error(line)
 
-    def _past(self) -> "Query":
+    def _past(self) -> Query:
         """Return the query for the past state that `-at` or `-at-index` asks for.
 
         The time of `-at` is printed in UTC, so that the user sees how it was understood.
@@ -344,7 +344,6 @@ def moment_flag(session: Session, flag: str) -> str | int | None:
 # Commands
 
 Outcome = Coroutine[Any, Any, int | None] | int | None
-Function = TypeVar("Function", bound=Callable[..., Outcome])
 _COUNTS: Final = {
     (0, 0): "no arguments",
     (0, 1): "either no arguments or one:",
@@ -366,7 +365,7 @@ _PAST: Final = (
     Flag("at", "<time>", "as it was then: 2h, 14:00, 'yesterday 14:00'"),
     Flag("at-index", "<index>", "as it was at this index", kind=int),
 )
-DECLARED: Final[dict[str, "Command"]] = {}
+DECLARED: Final[dict[str, Command]] = {}
 """The commands that have been imported so far, by name."""
 
 
@@ -420,7 +419,9 @@ class Command:
     """If set, the exit code for every error, including a wrong flag."""
     before_client: Callable[[Session], None] = lambda _: None
 
-    def __call__(self, function: Function) -> Function:
+    def __call__[Function: Callable[..., Outcome]](
+        self, function: Function
+    ) -> Function:
         self._function: Callable[..., Any] = function
         self.whole_example = f"nodestate {self.words} {self.example}".rstrip()
         self.synopsis = inspect.getdoc(function) or ""

@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +18,6 @@ from nodestate.model.decoding import Keys, keys_of, respelled
 from nodestate.model.fields import fields_of, types_in
 from nodestate.model.text import excerpt, parse_duration_ns
 
-T = TypeVar("T")
 Sent = dict[str, Any]
 
 _DURATIONS: Final = frozenset({"deadline", "for", "recover_after", "within"})
@@ -29,7 +28,7 @@ _NOT_IN_FILES: Final = frozenset(
 """The fields that an HCL file may not set: those that servers write, and Nomad Enterprise's."""
 
 
-def read_specification(
+def read_specification[T](
     session: Session,
     path: str,
     from_json: Callable[[dict[str, Any]], T],

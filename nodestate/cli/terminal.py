@@ -157,7 +157,7 @@ class Console:
             # On macOS, `/dev/fd/1` has the device of `/dev`, and so differs from the open file.
             is_named = os.path.realpath(name) == f"/dev/fd/{descriptor}"
             return is_named or os.path.samestat(Path(name).stat(), os.fstat(descriptor))
-        except (OSError, AttributeError):  # a caller's stream may lack `fileno`
+        except OSError, AttributeError:  # a caller's stream may lack `fileno`
             return False
 
     @contextlib.contextmanager
@@ -328,7 +328,7 @@ class Console:
             lost = BrokenPipeError() if is_closed else error
             self._write_error = self.write_fault or lost
 
-    def recorder(self) -> "Recorder":
+    def recorder(self) -> Recorder:
         """Return a buffering console, with colours if they will be shown live."""
         return Recorder(has_colour=self._has_colour and self.is_live)
 
@@ -410,7 +410,7 @@ def columns(
     return "\n".join(
         glue.join(
             [
-                *map(padded, row[:-1], widths),
+                *map(padded, row[:-1], widths, strict=False),
                 row[-1] if row else "",
             ]
         )

@@ -10,7 +10,7 @@ This module also has two functions for other commands that keep running: `patien
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -30,14 +30,13 @@ ATTEMPTS_MAX: Final = 30
 
 _AGE: Final = re.compile(r"\S+ ago")
 
-T = TypeVar("T")
 Wait = Callable[[int], Awaitable[int]]
 """A function that waits until a read's index exceeds the given index, and returns the new index."""
 Show = Callable[[Session], Awaitable[object]]
 """A function that writes a command's output to the console of the given session."""
 
 
-async def patiently(session: Session, read: Callable[[], Awaitable[T]]) -> T:
+async def patiently[T](session: Session, read: Callable[[], Awaitable[T]]) -> T:
     """Call `read`, and retry after temporary errors, as during a restart or an election."""
     for _ in range(ATTEMPTS_MAX - 1):
         try:

@@ -256,7 +256,7 @@ class Connections:
 
     async def stream(
         self, address: str, request: Request, when_broken: Callable[[], None]
-    ) -> "Stream":
+    ) -> Stream:
         """Open a streaming response of any status; errors are those of `send`.
 
         `timeout_s` limits the silence between chunks. `when_broken` is called if the

@@ -5,7 +5,7 @@ Nomad's servers, written in Go, send `null` for an empty list or map, so `null` 
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
@@ -13,13 +13,11 @@ from msgspec import inspect
 from nodestate.model.encoding import from_json_value
 from nodestate.model.fields import records_in, with_empties
 
-T = TypeVar("T")
-
 _type_info: Final[Callable[[Any], inspect.Type]] = cache(inspect.type_info)
 _records_in: Final[Callable[[Any], set[Any]]] = cache(records_in)
 
 
-def decode_answer(body: bytes, kind: type[T]) -> T:
+def decode_answer[T](body: bytes, kind: type[T]) -> T:
     """Decode JSON as `kind`, or raise one of msgspec's errors."""
     try:
         value = msgspec.json.decode(body, type=kind, dec_hook=from_json_value)

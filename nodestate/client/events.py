@@ -30,7 +30,7 @@ class Events(Part):
 
     def stream(
         self, *topics: str, index: int = 0, namespace: str = "", details: bool = False
-    ) -> "EventStream":
+    ) -> EventStream:
         """Yield events from the log index `index` on; 0 starts at the oldest event still kept.
 
         A topic is `Node` or `Node:<key>`; no topic means all. `details` adds time, caller and
@@ -62,7 +62,7 @@ class EventStream:
         parameters |= nonempty_strings(namespace=namespace, details=details)
         self._calls = calls
         self._cursor = _Cursor(calls, parameters, index)
-        self._following: AsyncGenerator[EventsStreamed, None] | None = None
+        self._following: AsyncGenerator[EventsStreamed] | None = None
 
     @property
     def next_index(self) -> int:
@@ -107,7 +107,7 @@ class _Cursor:
         self._gap_count = 0
         self._cluster_id = ""
 
-    async def follow(self) -> AsyncGenerator[EventsStreamed, None]:
+    async def follow(self) -> AsyncGenerator[EventsStreamed]:
         """Yield entries for ever, connecting again whenever a connection ends.
 
         Raises `UnreachableError` if a connection fails or ends before its first line, and
@@ -128,7 +128,7 @@ class _Cursor:
             if not has_begun:
                 raise UnreachableError("an event stream ended before it began")
 
-    async def _read_one_server(self) -> AsyncGenerator[EventsStreamed | None, None]:
+    async def _read_one_server(self) -> AsyncGenerator[EventsStreamed | None]:
         """Yield the entries from one connection, and `None` for each line that has no entry.
 
         The `None` shows the caller that the server has answered. A line with an error ends the
@@ -183,9 +183,7 @@ class _Cursor:
         return self._gap_count < len(self._calls.addresses)
 
 
-async def _lines(
-    stream: Stream, lookout: Lookout
-) -> AsyncGenerator[EventsStreamed, None]:
+async def _lines(stream: Stream, lookout: Lookout) -> AsyncGenerator[EventsStreamed]:
     """Yield the stream's lines, decoded, however the network has split them into pieces."""
     pieces: list[bytes] = []
     byte_count = 0

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,11 +21,8 @@ SAMPLE_AFTER_S: Final = WATCH_WAIT_S - 5
 LATENCY_S_MAX: Final = 0.5
 _WHOLE_WAIT_S: Final = WATCH_WAIT_S - 0.1  # the server's clock may run faster
 
-T = TypeVar("T")
-Answer = TypeVar("Answer", bound=Read[Any] | Reply)
 
-
-class _Seen(NamedTuple, Generic[T]):
+class _Seen[T](NamedTuple):
     """An answer, or a 404: a read may wait for a record that does not exist yet."""
 
     answer: T | ResponseError
@@ -33,7 +30,7 @@ class _Seen(NamedTuple, Generic[T]):
     log_index: int
 
 
-async def ask_until_changed(
+async def ask_until_changed[Answer: Read[Any] | Reply](
     ask: Callable[[Query], Awaitable[Answer]], clock: Clock, query: Query
 ) -> Answer:
     """Return the answer to `query`; repeat a blocking query without a wait for up to five minutes.
@@ -69,7 +66,7 @@ async def ask_until_changed(
             await clock.sleep(OUTAGE_PAUSE_S)
 
 
-async def _look(
+async def _look[Answer: Read[Any] | Reply](
     ask: Callable[[Query], Awaitable[Answer]], query: Query
 ) -> _Seen[Answer]:
     try:
@@ -83,7 +80,7 @@ async def _look(
     return _Seen(answer, answer.body, answer.index)
 
 
-async def _look_and_sample(
+async def _look_and_sample[T](
     look: Callable[[Query], Awaitable[_Seen[T]]],
     clock: Clock,
     query: Query,
@@ -117,7 +114,7 @@ async def _look_and_sample(
     return seen, body if is_usual else None
 
 
-async def ask_through_outage(
+async def ask_through_outage[T](
     ask: Callable[[Query], Awaitable[T]],
     clock: Clock,
     query: Query,

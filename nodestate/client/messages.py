@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -19,8 +19,6 @@ ERROR_TEXT_BYTES_MAX: Final = 4096
 OK: Final = frozenset({200})
 WARNING_HEADER: Final = "X-Nodestate-Warning"
 REASON_HEADER: Final = "X-Nodestate-Reason"
-
-T = TypeVar("T")
 
 
 class Repeat(StrEnum):
@@ -76,7 +74,7 @@ class Reply(msgspec.Struct, frozen=True):
     def index(self) -> int:
         return int(self.headers.get("X-Nomad-Index", "0"))
 
-    def decoded(self, kind: type[T]) -> T:
+    def decoded[T](self, kind: type[T]) -> T:
         """Decode the body as `kind`, or raise `ResponseError`."""
         try:
             return decode_answer(self.body, kind)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from math import inf
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, Unpack
 from urllib.parse import quote
 
 import aiohttp
@@ -57,14 +57,11 @@ Entries = list[dict[str, Any]]
 PREVIEW_TIMEOUT_S: Final = 60.0
 """A preview is limited by its work, not by time, so a busy server may take long to answer."""
 AMBIGUOUS_IDS_SHOWN_MAX: Final = 5
-_Answer = TypeVar("_Answer")
 _OUTAGES_SLACK_S: Final = 20.0  # for which a server may search its history
 _MILLISECOND_NS: Final = 1_000_000
 
 LOOKUP_S_MAX: Final = 3.0
 """How long the answer to `look_up_services` may take beyond the wait that was asked for."""
-
-T = TypeVar("T")
 
 
 def _is_name(node: object) -> bool:
@@ -98,7 +95,7 @@ async def find_node_id(calls: Transport, node: str, query: Query = NOW) -> str:
     return stubs[0].id
 
 
-def read_of_node(
+def read_of_node[T](
     calls: Transport, node: str, query: Query, read: Callable[[str], Reading[T]]
 ) -> Reading[T]:
     """Return the `Reading` that `read` makes from a node's id; `node` is an id or a name.
@@ -202,18 +199,18 @@ class Nodes(Part):
         )
         return self._read_outages(path, OutageSummary, node_ids, choice, query)
 
-    def _read_outages(
+    def _read_outages[Answer](
         self,
         path: str,
-        kind: type[_Answer],
+        kind: type[Answer],
         node_ids: tuple[str, ...],
         choice: dict[str, str],
         query: Query,
-    ) -> Reading[_Answer]:
+    ) -> Reading[Answer]:
         if not all(node_ids):
             raise ValueError("a node's id is empty")
 
-        async def prepare() -> Reading[_Answer]:
+        async def prepare() -> Reading[Answer]:
             ids = [await find_node_id(self._calls, one, query) for one in node_ids]
             parameters = nonempty_strings(node_id=",".join(ids)) | choice
             return self._calls.read(
@@ -515,7 +512,7 @@ class Nodes(Part):
     async def _path(self, node: str, *parts: str) -> str:
         return path_of("node", await find_node_id(self._calls, node), *parts)
 
-    def _read(
+    def _read[T](
         self,
         node: str,
         parts: Sequence[str],
@@ -666,7 +663,7 @@ class Agents(Part):
         path = path_of("node", node_id, "events")
         return await self._calls.write(path, body, NodeWritten, idempotency_key)
 
-    def allocations(
+    def allocations[T](
         self,
         node_id: str,
         secret_id: str,
@@ -843,7 +840,7 @@ class Agents(Part):
         )
         return await self._calls.connections.socket(self._calls.address, request)
 
-    async def _write_repeatable(
+    async def _write_repeatable[T](
         self, path: str, body: object, kind: type[T], key: str
     ) -> T:
         """Send a write that is safe to repeat, with an idempotency key only if `key` is given.

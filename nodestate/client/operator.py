@@ -5,7 +5,7 @@ import errno
 import hashlib
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -52,8 +52,6 @@ _AUTOPILOT: Final = path_of("operator", "autopilot", "configuration")
 _SCHEDULER: Final = path_of("operator", "scheduler", "configuration")
 _SNAPSHOT: Final = path_of("operator", "snapshot")
 _KEYRING: Final = path_of("operator", "snapshot", "keyring")
-
-T = TypeVar("T")
 
 
 class SchedulerConfiguration(Record, frozen=True, kw_only=True):
@@ -159,7 +157,7 @@ class Operator(Part):
         )
         return written.updated
 
-    async def _write_settings(
+    async def _write_settings[T](
         self, path: str, configuration: object, kind: type[T], cas: int | None
     ) -> T:
         # Nomad has no POST for autopilot.
@@ -192,7 +190,7 @@ class Operator(Part):
         parameters: Mapping[str, str | Sequence[str]] | None = None,
         headers: Mapping[str, str] | None = None,
         body: bytes = b"",
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Send any request, and yield the answer's body; `path` is already URL-encoded.
 
         A status other than 2xx raises `ResponseError`. Only the body of a GET is streamed; any
@@ -438,7 +436,7 @@ class Status(Part):
 
     async def log(
         self, *, level: str = "", is_json: bool = False, server_id: str = ""
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Stream a server's log, in chunks that may end mid-line."""
         request = Request(
             method="GET",

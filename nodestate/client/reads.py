@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import timedelta
 from math import ceil
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypedDict, TypeVar, override
+from typing import Any, Final, Self, TypedDict, override
 
 import msgspec
 from msgspec.structs import replace
@@ -16,8 +16,6 @@ from nodestate.wire.waits import WATCH_WAIT_S
 BLOCKING_WAIT_S_DEFAULT: Final = 300.0
 """The total duration of a blocking query without `wait_s`, over all its requests."""
 _JITTER_PART: Final = 16  # a server adds up to a sixteenth to a wait
-
-T = TypeVar("T")
 
 
 def nonempty_strings(**values: object) -> dict[str, str]:
@@ -93,7 +91,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
 NOW: Final = Query()
 
 
-class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
+class Read[T](msgspec.Struct, frozen=True, kw_only=True):
     """A value with its index, the server's freshness, and the raw body.
 
     For a read of the past, `at_index` is the index whose state is shown. `warnings` has all
@@ -115,10 +113,10 @@ class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
     cluster_id: str = ""
 
 
-Ask = Callable[[Query], Awaitable[Read[T]]]
+type Ask[T] = Callable[[Query], Awaitable[Read[T]]]
 
 
-class Reading(Coroutine[Any, Any, T]):
+class Reading[T](Coroutine[Any, Any, T]):
     """A read that is sent when it is awaited.
 
         node = await client.nodes.read(node_id)            the value
@@ -146,7 +144,7 @@ class Reading(Coroutine[Any, Any, T]):
         """Return the value with its index and the server's freshness."""
         return await self.ask(self._query)
 
-    def watch(self, *, wait_s: float | timedelta = WATCH_WAIT_S) -> "Watch[T]":
+    def watch(self, *, wait_s: float | timedelta = WATCH_WAIT_S) -> Watch[T]:
         """Iterate over the current value and each later one.
 
         If the query has an `index`, begin with the first value that is newer.
@@ -186,7 +184,7 @@ class Reading(Coroutine[Any, Any, T]):
         return self._running
 
 
-class Watch(Generic[T]):
+class Watch[T]:
     """Yields the current value, then each newer one.
 
     After an error or cancellation, iterating again resumes at the same index.

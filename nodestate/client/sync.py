@@ -22,7 +22,7 @@ from collections.abc import (
     Sequence,
 )
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, override
+from typing import Any, Concatenate, Final, Self, override
 
 from nodestate.client.acl import Acl
 from nodestate.client.client import Client
@@ -54,7 +54,6 @@ from nodestate.system.resolving import ResolvingLoop
 
 # An event loop in a background thread
 
-T = TypeVar("T")
 
 END_S: Final = 2.0
 """Longest wait for a cancellation or for the loop to stop."""
@@ -64,7 +63,7 @@ async def _nothing() -> None:
     pass
 
 
-class _Call(Generic[T]):
+class _Call[T]:
     """Runs one awaitable on the loop, for a calling thread that may be interrupted at any point.
 
     This is not a `concurrent.futures.Future`, because a KeyboardInterrupt can leave a future's
@@ -82,7 +81,7 @@ class _Call(Generic[T]):
         self._ending.acquire()
 
     def begin_in(
-        self, loop: asyncio.AbstractEventLoop, on_end: Callable[["_Call[T]"], None]
+        self, loop: asyncio.AbstractEventLoop, on_end: Callable[[_Call[T]], None]
     ) -> None:
         self._loop = loop
         self._on_end = on_end
@@ -286,7 +285,7 @@ class LoopThread:
         self._end = weakref.finalize(self, loop.end, self._closing)
         return loop
 
-    def run(self, awaitable: Awaitable[T]) -> T:
+    def run[T](self, awaitable: Awaitable[T]) -> T:
         """Run an awaitable and return its result.
 
         If the caller is interrupted, the awaitable is cancelled before the exception propagates.
@@ -304,7 +303,7 @@ class LoopThread:
         """Say whether the exit of the program has stopped the loop."""
         return self._end is not None and not self._end.alive
 
-    def _run(self, call: _Call[T]) -> T:
+    def _run[T](self, call: _Call[T]) -> T:
         try:
             loop = self._begin(call)
             call.wait()
@@ -318,7 +317,7 @@ class LoopThread:
                 raise RuntimeError("the client was closed meanwhile") from error
             raise concurrent.futures.CancelledError from error
 
-    def _begin(self, call: _Call[T]) -> _RunningLoop:
+    def _begin[T](self, call: _Call[T]) -> _RunningLoop:
         self._expect_own_process()
         # Under the lock, a call either starts before `stop` cancels it or is refused.
         with self._changing:
@@ -344,9 +343,6 @@ class LoopThread:
             end()
 
 
-P = ParamSpec("P")
-
-
 class _SyncPart:
     """A part of the client, and the loop that it runs on."""
 
@@ -355,7 +351,7 @@ class _SyncPart:
         self.loop = loop
 
 
-def _wrapped(
+def _wrapped[T, **P](
     wrap: Callable[[LoopThread, Any], T], method: Callable[Concatenate[Any, P], object]
 ) -> Callable[Concatenate[_SyncPart, P], T]:
     """Return a synchronous method that calls `method`, and returns `wrap(loop, result)`."""
@@ -367,7 +363,7 @@ def _wrapped(
     return call
 
 
-def _blocking(
+def _blocking[**P, T](
     method: Callable[Concatenate[Any, P], Awaitable[T]],
 ) -> Callable[Concatenate[_SyncPart, P], T]:
     """Wrap an asynchronous method as a blocking one."""
@@ -379,14 +375,14 @@ def _blocking(
     return call
 
 
-def _iterating(
+def _iterating[**P, T](
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[_SyncPart, P], Iterator[T]]:
     """Wrap a method that returns an asynchronous iterator."""
     return _wrapped(Iterating, method)
 
 
-class SyncRead(Generic[P, T]):
+class SyncRead[**P, T]:
     """A read that returns its value when it is called.
 
     node = client.nodes.read(node_id)
@@ -403,9 +399,7 @@ class SyncRead(Generic[P, T]):
         self._part = part
         functools.update_wrapper(self, method)
 
-    def __get__(
-        self, part: _SyncPart | None, owner: type[_SyncPart]
-    ) -> "SyncRead[P, T]":
+    def __get__(self, part: _SyncPart | None, owner: type[_SyncPart]) -> SyncRead[P, T]:
         """Bind to an instance, like a method."""
         return SyncRead(self._method, part)
 
@@ -433,7 +427,7 @@ class SyncRead(Generic[P, T]):
         return self._method(self._part.asynchronous, *args, **kwargs)
 
 
-class Iterating(Iterator[T]):
+class Iterating[T](Iterator[T]):
     """A blocking iterator over an asynchronous one.
 
     Not a generator, because a watch must be resumable after an error.
@@ -924,10 +918,10 @@ class SyncClient:
         """
         self._loop.stop()
 
-    def run(self, awaitable: Awaitable[T]) -> T:
+    def run[T](self, awaitable: Awaitable[T]) -> T:
         """Run a call of the asynchronous client and return its result."""
         return self._loop.run(awaitable)
 
-    def iterate(self, values: AsyncIterator[T]) -> Iterator[T]:
+    def iterate[T](self, values: AsyncIterator[T]) -> Iterator[T]:
         """Yield what an iterator of the asynchronous client yields."""
         return Iterating(self._loop, values)

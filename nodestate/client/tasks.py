@@ -5,7 +5,7 @@ import codecs
 import json
 from collections.abc import AsyncGenerator, AsyncIterable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -35,8 +35,6 @@ FRAME_CHARACTERS_MAX: Final = 8 << 20
 INPUT_BYTES_MAX: Final = 32 << 10
 """A command's input is sent in pieces of this size."""
 
-T = TypeVar("T")
-
 
 class Tasks(Part):
     """The running tasks of allocations, reached through their nodes' agents. Give full ids."""
@@ -50,7 +48,7 @@ class Tasks(Part):
         follow: bool = False,
         offset: int = 0,
         from_end: bool = False,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield a task's output from `offset` on; with `follow`, also what comes later.
 
         `offset` is in bytes; with `from_end` it counts back from the end. A stream that breaks
@@ -77,7 +75,7 @@ class Tasks(Part):
         follow: bool = False,
         offset: int = 0,
         from_end: bool = False,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the bytes of a file in an allocation's directory; the options are as in `logs`."""
         if not (follow or offset or from_end):
             whole = path_of("client", "fs", "cat", allocation_id)
@@ -179,7 +177,7 @@ class Tasks(Part):
         *,
         stdin: bytes | AsyncIterable[bytes | TerminalSize] = b"",
         tty: bool = False,
-    ) -> AsyncGenerator[ExecOutput, None]:
+    ) -> AsyncGenerator[ExecOutput]:
         """Run a command in a task, and yield its output; the last item has the `result`.
 
         The command is never started twice. Raises `UnreachableError` if no server can be reached,
@@ -202,7 +200,7 @@ class Tasks(Part):
         *,
         stdin: bytes | AsyncIterable[bytes | TerminalSize] = b"",
         tty: bool = False,
-    ) -> AsyncGenerator[ExecOutput, None]:
+    ) -> AsyncGenerator[ExecOutput]:
         """Run an action of a task, as `execute` runs a command."""
         parameters = nonempty_strings(allocID=allocation_id, task=task, tty=tty)
         return self._run(
@@ -214,7 +212,7 @@ class Tasks(Part):
         path: str,
         parameters: Mapping[str, str],
         stdin: bytes | AsyncIterable[bytes | TerminalSize],
-    ) -> AsyncGenerator[ExecOutput, None]:
+    ) -> AsyncGenerator[ExecOutput]:
         request = Request(
             method="GET", path=path, parameters=parameters, repeat=Repeat.NEVER
         )
@@ -239,13 +237,13 @@ class Tasks(Part):
             raise ResponseError(400 if is_refused else 500, message.extra)
         raise OutcomeUnknownError("the connection ended before the command")
 
-    async def _ask(self, kind: type[T], *parts: str, **parameters: str) -> T:
+    async def _ask[T](self, kind: type[T], *parts: str, **parameters: str) -> T:
         reply = await self._calls.ask(path_of("client", *parts), parameters)
         return reply.decoded(kind)
 
     async def _pieces(
         self, path: str, parameters: Mapping[str, str]
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the body of a GET, in the pieces in which it arrives."""
         request = Request(
             method="GET", path=path, parameters=parameters, repeat=Repeat.HARMLESS
@@ -256,7 +254,7 @@ class Tasks(Part):
 
     async def _frames(
         self, path: str, parameters: Mapping[str, str]
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the data of each frame in the body of a GET.
 
         A frame is a JSON object, and the frames follow each other without a separator. Frames

@@ -11,7 +11,7 @@ from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakSet
 
 import aiohttp
@@ -60,8 +60,6 @@ answering its probes, and the read would never end.
 _TEMPORARY_STATUSES: Final = frozenset({429, 502, 503, 504})
 OnAttempt = Callable[[str, NodestateError | None], None]
 _Waiting = Callable[[str], contextlib.AbstractAsyncContextManager[object]]
-
-T = TypeVar("T")
 
 
 class Retries(msgspec.Struct, frozen=True, kw_only=True):
@@ -178,7 +176,7 @@ class Transport:
         """Return the server that gets the next request."""
         return self._servers.current
 
-    def only_to(self, server: str) -> "Transport":
+    def only_to(self, server: str) -> Transport:
         """Return a transport for one server, on the same connections; it needs no closing."""
         return Transport(
             self.connections,
@@ -209,7 +207,7 @@ class Transport:
         found = await self.lookout.find(self.address, cluster_id)
         return found is not None and found != left
 
-    async def outlasting(self, ask: Callable[..., Awaitable[T]], *args: object) -> T:
+    async def outlasting[T](self, ask: Callable[..., Awaitable[T]], *args: object) -> T:
         """Return `await ask(*args)`; with `watch_forever`, retry every temporary failure.
 
         Temporary are `UnreachableError`, `OutcomeUnknownError`, status 429, and any 5xx but 501.
@@ -359,7 +357,7 @@ class Transport:
 
     async def _attempts_while_limited(
         self, request: Request, limited: set[str]
-    ) -> AsyncGenerator[str, None]:
+    ) -> AsyncGenerator[str]:
         """Yield the servers of `_attempts`, and start over after a pause if one was rate-limited.
 
         The caller adds each server that answers 429 to `limited`. The pauses end once they add up
@@ -376,7 +374,7 @@ class Transport:
             await self.clock.sleep(RATE_LIMIT_PAUSE_S)
             left_s -= RATE_LIMIT_PAUSE_S
 
-    async def _attempts(self, request: Request) -> AsyncGenerator[str, None]:
+    async def _attempts(self, request: Request) -> AsyncGenerator[str]:
         """Yield the server for each attempt, until the rounds or the deadline are used up.
 
         Resuming the generator means that the attempt failed: the client switches to the
@@ -406,7 +404,7 @@ class Transport:
             if pause_s > 0:
                 await self.clock.sleep(pause_s)
 
-    def read(
+    def read[T](
         self,
         path: str,
         kind: type[T],
@@ -457,7 +455,7 @@ class Transport:
 
         return self._reading(partial(ask_until_changed, ask, self.clock), query)
 
-    def read_later(
+    def read_later[T](
         self, prepare: Callable[[], Awaitable[Reading[T]]], query: Query
     ) -> Reading[T]:
         """Return an unsent read that first awaits `prepare` to get the real one.
@@ -473,7 +471,7 @@ class Transport:
 
         return self._reading(ask, query)
 
-    def _reading(self, ask: Ask[T], query: Query) -> Reading[T]:
+    def _reading[T](self, ask: Ask[T], query: Query) -> Reading[T]:
         async def watching(query: Query) -> Read[T]:
             return await self.outlasting(
                 partial(ask_through_outage, ask, self.clock, query)
@@ -505,7 +503,7 @@ class Transport:
         )
         return await self.send(request)
 
-    async def question(
+    async def question[T](
         self,
         path: str,
         body: object,
@@ -518,7 +516,9 @@ class Transport:
         )
         return reply.decoded(kind)
 
-    async def write(self, path: str, body: object, kind: type[T], key: str = "") -> T:
+    async def write[T](
+        self, path: str, body: object, kind: type[T], key: str = ""
+    ) -> T:
         """POST a write and decode the reply; without `key`, generate an idempotency key."""
         return (await self.change(path, body, key=key)).decoded(kind)
 

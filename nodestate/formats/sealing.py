@@ -21,7 +21,7 @@ def is_public_key(text: str) -> bool:
 
     try:
         pyrage.x25519.Recipient.from_str(text)
-    except (pyrage.RecipientError, UnicodeError):
+    except pyrage.RecipientError, UnicodeError:
         return False
     return True
 
@@ -66,7 +66,7 @@ def unseal(sealed: bytes, identity: Path) -> bytes:
         raise TextError("the snapshot has no sealed keys, and needs a keyring instead")
     try:
         content: bytes = pyrage.decrypt(sealed.lstrip(), identities)
-    except (pyrage.DecryptError, OSError):
+    except pyrage.DecryptError, OSError:
         raise TextError(
             f"{identity}: does not open the snapshot's keys: they are sealed for another key"
         ) from None

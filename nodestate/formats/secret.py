@@ -71,7 +71,7 @@ def parse_cluster_keys(text: str) -> tuple[bytes, ...]:
 def _parse_cluster_key(number: int, word: str) -> bytes:
     try:
         key = base64.b64decode(word, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         key = b""
     if len(key) != CLUSTER_KEY_BYTES:
         raise ConfigError(

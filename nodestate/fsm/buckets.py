@@ -106,14 +106,14 @@ class JobBuckets:
         self._allocations = allocations
         self._by_node = by_node
 
-    def copy(self) -> "JobBuckets":
+    def copy(self) -> JobBuckets:
         """Return a read-only copy, which later writes to this index do not change."""
         copy = JobBuckets()
         copy._by_job = self._by_job.copy()
         self._owned = set()
         return copy
 
-    def fork(self) -> "JobBuckets":
+    def fork(self) -> JobBuckets:
         """Return a writable copy; call its `attach` before writing to it."""
         fork: JobBuckets = self.copy()
         fork._hosts = self._hosts.copy()

@@ -55,7 +55,7 @@ class BudgetCounts:
     _cases: dict[tuple[str, NodeKey], RuleCase] = field(default_factory=dict)
     _budgets: dict[str, Budget] = field(default_factory=dict)
 
-    def copy(self) -> "BudgetCounts":
+    def copy(self) -> BudgetCounts:
         return BudgetCounts(*map(copy, vars(self).values()))
 
     def census(self, create_index_max: int | None, *, is_by_class: bool) -> Census:

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -35,9 +35,6 @@ from nodestate.model.node import (
     Port,
 )
 from nodestate.model.totals import resources_of, totals_of
-
-V = TypeVar("V", int, str)
-S = TypeVar("S", int, InstanceKey)
 
 PORT_TEXTS_KEPT_MAX: Final = 64
 
@@ -148,7 +145,7 @@ class Usage(Struct, frozen=True, gc=False):
     devices: tuple[InstanceKey, ...] = ()
     allocations: int = 0
 
-    def plus(self, claim: Claim, sign: int = 1) -> "Usage":
+    def plus(self, claim: Claim, sign: int = 1) -> Usage:
         """Return this usage with the claim added, or subtracted if `sign` is -1."""
         networked = self.networked
         ports = self.ports
@@ -191,7 +188,9 @@ class Usage(Struct, frozen=True, gc=False):
 NO_USAGE: Final = Usage()
 
 
-def _with_items(items: tuple[S, ...], more: tuple[S, ...], sign: int) -> tuple[S, ...]:
+def _with_items[S: (int, InstanceKey)](
+    items: tuple[S, ...], more: tuple[S, ...], sign: int
+) -> tuple[S, ...]:
     """Return `items` sorted, with `more` added, or removed if `sign` is -1."""
     counts = Counter(items)
     if sign > 0:
@@ -222,7 +221,7 @@ def _with_ports(
     return _with_entry(ports, network.ip, taken)
 
 
-def _with_entry(
+def _with_entry[V: (int, str)](
     entries: tuple[tuple[str, V], ...], name: str, value: V
 ) -> tuple[tuple[str, V], ...]:
     """Return the sorted pairs with `name` set to `value`, or removed if `value` is 0 or empty."""

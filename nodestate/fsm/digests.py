@@ -112,7 +112,7 @@ def _digests(
     """Return the records' digests, joined; those of unchanged records are copied from `before`."""
     start, stop = span.start, span.stop
     if keys == before.keys[start:stop] and all(
-        map(is_, records, before.records[start:stop])
+        map(is_, records, before.records[start:stop], strict=False)
     ):
         return bytes(before.digests[start * SHA_BYTES : stop * SHA_BYTES])
     positions = {before.keys[position]: position for position in span}

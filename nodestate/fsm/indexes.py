@@ -4,7 +4,7 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter, itemgetter
-from typing import Any, Generic, Self, TypeVar, override
+from typing import Any, Self, override
 
 from sortedcontainers import SortedList
 
@@ -12,13 +12,8 @@ from nodestate.errors import SnapshotError
 from nodestate.fsm.tables import Index, Item, Table, sort_in_steps
 from nodestate.model.node import NodeKey, NodeStatus
 
-K = TypeVar("K")
-M = TypeVar("M")
-R = TypeVar("R")
-V = TypeVar("V")
 
-
-class GroupIndex(Generic[K, M]):
+class GroupIndex[K, M]:
     """Record keys, grouped by a value.
 
     Groups are copy-on-write: a read-only copy shares them, and the original copies a group
@@ -98,7 +93,7 @@ class GroupIndex(Generic[K, M]):
         return {key: frozenset(group) for key, group in self._groups.items()}
 
 
-class Sorted(Index[list[K]]):
+class Sorted[K](Index[list[K]]):
     """A table's keys in ascending order, so that readers and snapshots need not sort them."""
 
     def __init__(self, table: Table[K, Any]) -> None:
@@ -121,7 +116,7 @@ class Sorted(Index[list[K]]):
         value += [key for key, _ in items]
 
 
-class SortedInChunks(Index[Sequence[K]]):
+class SortedInChunks[K](Index[Sequence[K]]):
     """A table's keys in ascending order, like `Sorted`, for a table with millions of keys.
 
     The keys are stored in chunks, because an insertion into one list would move megabytes. Reading
@@ -153,7 +148,7 @@ class SortedInChunks(Index[Sequence[K]]):
         value.update(map(itemgetter(0), items))
 
 
-class _SortedRows(Index[list[R]]):
+class _SortedRows[R](Index[list[R]]):
     """A list of rows whose order is not that of the table's keys."""
 
     @override
@@ -187,7 +182,7 @@ class ByCreation(_SortedRows[tuple[int, str]]):
 class SortedBy(_SortedRows[tuple[Any, ...]]):
     """A sorted list with one row per record: the values that `fields_of` returns, then the key."""
 
-    def __init__(
+    def __init__[R](
         self, table: Table[Any, R], fields_of: Callable[[R], tuple[Any, ...]]
     ) -> None:
         super().__init__(table)
@@ -207,13 +202,13 @@ class SortedBy(_SortedRows[tuple[Any, ...]]):
         value += [(*self._fields_of(record), key) for key, record in items]
 
 
-class ByEnd(_SortedRows[tuple[int, K]]):
+class ByEnd[K](_SortedRows[tuple[int, K]]):
     """Pairs of a record's end time and its key, the earliest first.
 
     `end_of` returns a record's end time, or 0 to leave the record out.
     """
 
-    def __init__(self, table: Table[K, R], end_of: Callable[[R], int]) -> None:
+    def __init__[R](self, table: Table[K, R], end_of: Callable[[R], int]) -> None:
         super().__init__(table)
         self._end_of: Callable[[Any], int] = end_of
 
@@ -238,10 +233,10 @@ class ByEnd(_SortedRows[tuple[int, K]]):
                 value.append((end, key))
 
 
-class Subset(Index[dict[K, None]]):
+class Subset[K](Index[dict[K, None]]):
     """The keys of the records for which a condition holds, in no fixed order."""
 
-    def __init__(self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
+    def __init__[R](self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
         super().__init__(table)
         self._is_member: Callable[[Any], object] = is_member
 
@@ -257,7 +252,7 @@ class Subset(Index[dict[K, None]]):
             value.pop(key, None)
 
 
-class Having(Subset[K]):
+class Having[K](Subset[K]):
     """The keys of the records whose `field` is not empty."""
 
     def __init__(self, table: Table[K, Any], field: str) -> None:
@@ -265,7 +260,7 @@ class Having(Subset[K]):
         self.only_with(field)
 
 
-class SomeRecords(Index[dict[K, R]]):
+class SomeRecords[K, R](Index[dict[K, R]]):
     """A filtered copy of a table: the records for which `is_member` is true, by key."""
 
     def __init__(self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
@@ -284,13 +279,13 @@ class SomeRecords(Index[dict[K, R]]):
             value.pop(key, None)
 
 
-class SomeSorted(Index[list[K]]):
+class SomeSorted[K](Index[list[K]]):
     """The sorted keys of the records for which `is_member` is true.
 
     The result of `is_member` must stay the same when a record is replaced.
     """
 
-    def __init__(self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
+    def __init__[R](self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
         super().__init__(table)
         self._is_member: Callable[[Any], object] = is_member
 
@@ -310,10 +305,10 @@ class SomeSorted(Index[list[K]]):
         value += [key for key, record in items if self._is_member(record)]
 
 
-class Grouped(Index[GroupIndex[V, K]]):
+class Grouped[V, K](Index[GroupIndex[V, K]]):
     """A table's keys, grouped by a value of their records."""
 
-    def __init__(self, table: Table[K, R], group_of: Callable[[R], V]) -> None:
+    def __init__[R](self, table: Table[K, R], group_of: Callable[[R], V]) -> None:
         super().__init__(table)
         self._group_of: Callable[[Any], V] = group_of
 
@@ -342,7 +337,7 @@ class Grouped(Index[GroupIndex[V, K]]):
         value.add_all(zip(groups, map(itemgetter(0), items), strict=True))
 
 
-class SomeGrouped(Grouped[V | None, K]):
+class SomeGrouped[V, K](Grouped[V | None, K]):
     """A table's keys in groups, like `Grouped`, without the records whose group is `None`.
 
     Use this index where most records of a large table have no group.
@@ -367,14 +362,14 @@ class SomeGrouped(Grouped[V | None, K]):
         super().load(value, kept)
 
 
-class Unique(Index[dict[V, K]]):
+class Unique[V, K](Index[dict[V, K]]):
     """Maps a value that is unique in a table to the key of the record that has the value.
 
     The `decide_*` functions must refuse a second record with the same value. If a snapshot has such
     a record, `duplicate` returns the text of the `SnapshotError`.
     """
 
-    def __init__(
+    def __init__[R](
         self,
         table: Table[K, R],
         value_of: Callable[[R], V],
@@ -442,7 +437,7 @@ class ExternalByStatus(Index[dict[NodeStatus, int]]):
             value[after.status] += 1
 
 
-class ByAge(Index[deque[K]]):
+class ByAge[K](Index[deque[K]]):
     """A table's keys, oldest first; only the oldest record may be removed.
 
     The table's `dict` has this order too. But a `dict` whose first item is removed again and

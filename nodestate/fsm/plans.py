@@ -12,7 +12,7 @@ the node had changed just before the plan, or just after it.
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import cached_property
-from typing import Final, TypeVar, assert_never
+from typing import Final, assert_never
 
 from msgspec.structs import replace
 
@@ -96,7 +96,6 @@ ADDRESS_GONE: Final = "node no longer has the address of a port"
 DEVICE_UNHEALTHY: Final = "device is unhealthy or gone"
 
 Part = Stop | Placement | InPlaceUpdate | Annotation
-P = TypeVar("P", bound=Stop | Placement | InPlaceUpdate | Annotation)
 
 
 @decides(ApplyPlan)
@@ -361,7 +360,9 @@ class _Check:
             parts[part.node_key].append(part)
         return sorted(parts.items())
 
-    def left(self, parts: Iterable[P]) -> list[P]:
+    def left[P: Stop | Placement | InPlaceUpdate | Annotation](
+        self, parts: Iterable[P]
+    ) -> list[P]:
         """Return those of the parts that are not dropped."""
         return [part for part in parts if part.id not in self.dropped]
 

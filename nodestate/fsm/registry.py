@@ -1,7 +1,7 @@
 """Decorators that register the function for each command and each event."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -21,17 +21,16 @@ class Decision(msgspec.Struct, frozen=True, gc=False):
     and the history is not told."""
 
 
-C = TypeVar("C")
-E = TypeVar("E")
-D = TypeVar("D", bound=Sequence[Event] | Decision | Refused)
-Decide = Callable[[State, C, int], D]
-Evolve = Callable[[State, E], None]
+type Decide[C, D] = Callable[[State, C, int], D]
+type Evolve[E] = Callable[[State, E], None]
 
 DECIDE: Final[dict[type, Decide[Any, Sequence[Event] | Decision | Refused]]] = {}
 EVOLVE: Final[dict[type, Evolve[Any]]] = {}
 
 
-def decides(command: type[C]) -> Callable[[Decide[C, D]], Decide[C, D]]:
+def decides[C, D: Sequence[Event] | Decision | Refused](
+    command: type[C],
+) -> Callable[[Decide[C, D]], Decide[C, D]]:
     """Register the function that turns a command into events; it must not write."""
 
     def enter(decide: Decide[C, D]) -> Decide[C, D]:
@@ -41,7 +40,7 @@ def decides(command: type[C]) -> Callable[[Decide[C, D]], Decide[C, D]]:
     return enter
 
 
-def evolves(*events: type[E]) -> Callable[[Evolve[E]], Evolve[E]]:
+def evolves[E](*events: type[E]) -> Callable[[Evolve[E]], Evolve[E]]:
     """Register the function that writes these events; the caller sets the table's index."""
 
     def enter(evolve: Evolve[E]) -> Evolve[E]:

@@ -9,14 +9,12 @@ caches differ between servers. A shared part must never be changed afterwards.
 from collections import deque
 from itertools import repeat
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import force_setattr
 
 from nodestate.model.allocation import Allocation, DesiredTransition, NodeScore
-
-T = TypeVar("T")
 
 ATOMS_MAX: Final = 1 << 16
 """How many strings and integers ("atoms") are cached: a few for each node of a large fleet."""
@@ -67,7 +65,7 @@ _NO_TRANSITION: Final = DesiredTransition()
 def share_loaded(allocation: Allocation) -> None:
     """Replace parts of an allocation from a snapshot, in place, by equal cached objects."""
     own = _atoms_of(allocation)
-    shared = map(_atoms.setdefault, own, own)
+    shared = map(_atoms.setdefault, own, own, strict=True)
     # This sets each field to its shared value. The empty `deque` runs the loop in C, which
     # matters because a restart runs it for each allocation.
     deque(map(force_setattr, repeat(allocation), _ATOM_FIELDS, shared), maxlen=0)
@@ -155,7 +153,7 @@ def share_task_states(allocation: Allocation) -> None:
                 force_setattr(event, "details", _part(event.details))
 
 
-def _part(own: T) -> T:
+def _part[T](own: T) -> T:
     """Return the cached object that equals `own`, or else `own`, which is cached if small."""
     key = _encode(own)
     known: T | None = _parts.get(key)

@@ -126,7 +126,7 @@ def version_of_head(piece: bytes) -> int:
     """
     try:
         head = _HEAD.decode(piece)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return 0  # every release refuses it alike
     versions = (table.since for table in State.tables if table.name in head.counts)
     return max([head.state_version or 0, *versions])
@@ -146,7 +146,7 @@ def _items_decoder(table: Table[Any, Any]) -> msgspec.msgpack.Decoder[list[Item]
     return msgpack_decoder(list[tuple[key, record]])  # type: ignore[valid-type]
 
 
-def _encode_piece(table: Table[Any, Any], writer: "NodePacker | _ItemWriter") -> bytes:
+def _encode_piece(table: Table[Any, Any], writer: NodePacker | _ItemWriter) -> bytes:
     return MSGPACK.encode(_Piece(table.name, msgspec.Raw(writer.take())))
 
 

@@ -115,52 +115,52 @@ class Indexed(Protocol):
         """Return the index of the entry that wrote it."""
 
 
-def _check_version(_: "State", key: JobVersionKey, job: Job) -> None:
+def _check_version(_: State, key: JobVersionKey, job: Job) -> None:
     if version_key(job) != key:
         raise SnapshotError(f"a version of job {key.job_id!r} is not what it says")
 
 
-def _check_secret(state: "State", accessor_id: str, _: object) -> None:
+def _check_secret(state: State, accessor_id: str, _: object) -> None:
     if accessor_id not in state.acl_tokens:
         raise SnapshotError(f"there is no token {accessor_id}, but its secret")
 
 
-def _check_task_tokens(state: "State", allocation_id: str, _: object) -> None:
+def _check_task_tokens(state: State, allocation_id: str, _: object) -> None:
     if allocation_id not in state.allocations:
         raise SnapshotError(f"there is no allocation {allocation_id}, but its tokens")
 
 
-def _check_service_report(state: "State", allocation_id: str, _: object) -> None:
+def _check_service_report(state: State, allocation_id: str, _: object) -> None:
     if allocation_id not in state.allocations:
         raise SnapshotError(f"there is no allocation {allocation_id}, but its report")
 
 
-def _check_admission(state: "State", key: NodeKey, _: Admission) -> None:
+def _check_admission(state: State, key: NodeKey, _: Admission) -> None:
     if key not in state.node_secrets:
         raise SnapshotError(f"there is no node {key}, but its admission")
 
 
-def _check_applied_meta(state: "State", key: NodeKey, _: AppliedMeta) -> None:
+def _check_applied_meta(state: State, key: NodeKey, _: AppliedMeta) -> None:
     if key not in state.nodes:
         raise SnapshotError(f"there is no node {key}, but its applied metadata")
 
 
-def _check_silence(state: "State", key: NodeKey, _: Silence) -> None:
+def _check_silence(state: State, key: NodeKey, _: Silence) -> None:
     if key not in state.nodes:
         raise SnapshotError(f"there is no node {key}, but its silence")
 
 
-def _check_case(state: "State", key: str, case: RuleCase) -> None:
+def _check_case(state: State, key: str, case: RuleCase) -> None:
     if case.rule not in state.node_rules:
         raise SnapshotError(f"the node rule of case {key} is missing")
 
 
-def _check_deployment(state: "State", id_: str, deployment: Deployment) -> None:
+def _check_deployment(state: State, id_: str, deployment: Deployment) -> None:
     if deployment.job_key not in state.jobs:
         raise SnapshotError(f"the job of deployment {id_} is missing")
 
 
-def _check_cursor(state: "State", _: str, cursor: LaunchCursor) -> None:
+def _check_cursor(state: State, _: str, cursor: LaunchCursor) -> None:
     job = state.job(JobKey((cursor.namespace, cursor.job_id)))
     if job is None or not job.launches:
         raise SnapshotError(

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import asdict, replace
 
@@ -49,7 +49,6 @@ _BINS: Final = {
     LOST: "lost",
     UNKNOWN: "unknown",
 }
-R = TypeVar("R", Allocation, Evaluation)
 
 _NEVER_COUNTED_DOWN: Final = frozenset({"complete", "failed"})
 _NO_CHILDREN: Final = ChildrenSummary()
@@ -295,7 +294,7 @@ def _is_older(state: State, parent: Job, child: Job) -> bool:
     return parent_summary.create_index <= child_summary.create_index
 
 
-def _latest(
+def _latest[R: (Allocation, Evaluation)](
     drafted: Mapping[str, R | None], stored: Mapping[str, R], id_: str
 ) -> R | None:
     """Return the record as this entry has left it so far, `None` if it does not exist."""

@@ -15,20 +15,14 @@ from typing import (
     Any,
     ClassVar,
     Final,
-    Generic,
     NamedTuple,
     Self,
-    TypeVar,
     get_args,
     overload,
     override,
 )
 
 from nodestate.errors import SnapshotError
-
-K = TypeVar("K")
-R = TypeVar("R")
-T = TypeVar("T")
 
 RUN_KEYS: Final = 1024
 """Keys sorted in one step: sorting a whole table would block the event loop."""
@@ -37,7 +31,7 @@ Item = tuple[Any, Any]
 """A key and its record."""
 
 
-class Part(ABC, Generic[T]):
+class Part[T](ABC):
     """The declaration of one attribute of the state: a table, or an index of one."""
 
     name: str
@@ -58,11 +52,11 @@ class Part(ABC, Generic[T]):
         @overload
         def __get__(self, state: None, owner: type) -> Self: ...
         @overload
-        def __get__(self, state: "Tables", owner: type) -> T: ...
+        def __get__(self, state: Tables, owner: type) -> T: ...
         def __get__(self, state: Any, owner: type) -> Any: ...
 
 
-class Table(Part[dict[K, R]]):
+class Table[K, R](Part[dict[K, R]]):
     """Immutable records by key; declare one as `Table[Key, Record](…)`.
 
     - `key_of` gives a record's key, unless the key is not in the record.
@@ -110,10 +104,10 @@ class Table(Part[dict[K, R]]):
     def empty(self) -> dict[K, R]:
         return {}
 
-    def count(self, state: "Tables") -> int:
+    def count(self, state: Tables) -> int:
         return len(getattr(state, self.name))
 
-    def items(self, state: "Tables") -> Iterator[Item | None]:
+    def items(self, state: Tables) -> Iterator[Item | None]:
         """Yield `(key, record)` in a deterministic order, and `None` where the caller may pause."""
         records = getattr(state, self.name)
         if self.order is not None:
@@ -123,7 +117,7 @@ class Table(Part[dict[K, R]]):
             None if key is None else (key, records[key]) for key in in_order(records)
         )
 
-    def load(self, state: "Tables", items: list[Item]) -> None:
+    def load(self, state: Tables, items: list[Item]) -> None:
         """Check records of a snapshot, and add them to the table and its indexes.
 
         The records have to arrive in the order in which `Table.items` yields them. Raises
@@ -146,14 +140,14 @@ class Table(Part[dict[K, R]]):
         for index in self.indexes:
             index.load(getattr(state, index.name), items)
 
-    def sort_indexes(self, state: "Tables") -> Iterator[None]:
+    def sort_indexes(self, state: Tables) -> Iterator[None]:
         """Sort this table's indexes after its last `load`; yield where the caller may pause."""
         for index in self.indexes:
             if index.table is self:
                 yield from index.sort(getattr(state, index.name))
 
 
-class Index(Part[T]):
+class Index[T](Part[T]):
     """A secondary index: a value derived from a table, which `put` and `remove` keep up to date."""
 
     def __init__(self, table: Table[Any, Any]) -> None:
@@ -250,12 +244,12 @@ class Tables:
             or table.count(self)
         ]
 
-    def put(self, table: Table[Any, R], record: R) -> None:
+    def put[R](self, table: Table[Any, R], record: R) -> None:
         """Write a record under the key that `key_of` gives. Only `evolve_*` may call this."""
         assert table.key_of is not None, "use put_at"
         self.put_at(table, table.key_of(record), record)
 
-    def put_at(self, table: Table[K, R], key: K, record: R) -> None:
+    def put_at[K, R](self, table: Table[K, R], key: K, record: R) -> None:
         """Add or replace the record under a given key. Only `evolve_*` may call this."""
         records = getattr(self, table.name)
         before = records.get(key)
@@ -270,7 +264,7 @@ class Tables:
         for callback in self.on_change:
             callback(_change((table.name, key, before, record)))
 
-    def remove(self, table: Table[K, Any], key: K) -> None:
+    def remove[K](self, table: Table[K, Any], key: K) -> None:
         """Remove a record, if it is there. Only `evolve_*` may call this."""
         before = getattr(self, table.name).pop(key, None)
         if before is None:
@@ -280,7 +274,7 @@ class Tables:
         for callback in self.on_change:
             callback(_change((table.name, key, before, None)))
 
-    def replace_tables(self, restored: "Tables") -> None:
+    def replace_tables(self, restored: Tables) -> None:
         """Replace each table that `is_restored`, with its indexes, by that of `restored`."""
         self.generation += 1
         for table in self.tables:
@@ -290,7 +284,7 @@ class Tables:
                 setattr(self, part.name, getattr(restored, part.name))
 
 
-class Pinned(Mapping[K, R]):
+class Pinned[K, R](Mapping[K, R]):
     """A view of a table as it was when the view was made, without a copy of the table.
 
     The owner has to pass every later write of the table to `note`. `overwritten` has the earlier

@@ -77,7 +77,7 @@ class Span(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def has(self, table: str) -> bool:
         return f" {table} " in self.tables
 
-    def within(self, first: int, last: int) -> "Span":
+    def within(self, first: int, last: int) -> Span:
         return replace(self, first=max(self.first, first), last=min(self.last, last))
 
 
@@ -99,7 +99,7 @@ class Indexed(NamedTuple):
     packed: Packed
     hashes: list[int]
 
-    def within(self, first: int, last: int) -> "Indexed":
+    def within(self, first: int, last: int) -> Indexed:
         span = self.packed.span.within(first, last)
         return Indexed(replace(self.packed, span=span), self.hashes)
 
@@ -210,13 +210,13 @@ class Batch:
         return self._parts[table].part
 
     @cached_property
-    def _parts(self) -> dict[str, "_Held"]:
+    def _parts(self) -> dict[str, _Held]:
         if not self._changes:
             return {}
         tables, keys, befores, afters = zip(*self._changes, strict=True)
-        counts = map(sub, self._ends, [0, *self._ends])
+        counts = map(sub, self._ends, [0, *self._ends], strict=False)
         of_entries = map(attrgetter("index"), self.entries)
-        indexes = [*chain.from_iterable(map(repeat, of_entries, counts))]
+        indexes = [*chain.from_iterable(map(repeat, of_entries, counts, strict=False))]
         parts, changed = {}, set(tables)
         for table in filter(changed.__contains__, KINDS):
             columns: Sequence[Sequence[Any]] = keys, indexes, befores, afters
@@ -445,7 +445,7 @@ class Stored:
             ids = ids or [self._old_job_id(table, at) for at in range(len(part.keys))]
             jobs = [*zip(columns.namespaces, ids, strict=True)]
         ends = {job: erasures.index_of(*job) for job in {*jobs}}
-        return [*map(ge, columns.indexes, map(ends.__getitem__, jobs))]
+        return [*map(ge, columns.indexes, map(ends.__getitem__, jobs), strict=False)]
 
     def _old_job_id(self, table: str, position: int) -> str:
         """Return the job id of a change in a chunk from release 0.2.0, which has no such column.

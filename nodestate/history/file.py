@@ -32,7 +32,7 @@ from functools import partial
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -48,8 +48,6 @@ from nodestate.errors import (
 from nodestate.history.chunks import Indexed, Packed, Span
 from nodestate.model.encoding import MSGPACK
 from nodestate.system.portable import started_pool, sync_all
-
-T = TypeVar("T")
 
 FILE_NAME: Final = "history.sqlite"
 LOG_NAME: Final = f"{FILE_NAME}-wal"
@@ -346,7 +344,7 @@ class HistoryFile:
             try:
                 self._is_displaced |= self.is_there
                 self._delete()
-            except (HistoryError, OSError):
+            except HistoryError, OSError:
                 pass  # the writer fails again, and tells its own error
             finally:
                 self._lock.release()
@@ -358,7 +356,7 @@ class HistoryFile:
             self._thread.shutdown()
             self._thread = None
 
-    async def _run(self, work: Callable[..., T], *arguments: Any) -> T:
+    async def _run[T](self, work: Callable[..., T], *arguments: Any) -> T:
         try:
             if self._path is None:
                 return self._alone(work, *arguments)
@@ -376,11 +374,11 @@ class HistoryFile:
 
     # The methods below run on the file's thread.
 
-    def _alone(self, work: Callable[..., T], *arguments: Any) -> T:
+    def _alone[T](self, work: Callable[..., T], *arguments: Any) -> T:
         with self._lock:
             return self._try(work, *arguments)
 
-    def _try(self, work: Callable[..., T], *arguments: Any) -> T:
+    def _try[T](self, work: Callable[..., T], *arguments: Any) -> T:
         try:
             return work(*arguments)
         except _SUSPICIOUS as error:

@@ -174,7 +174,7 @@ class _Match(NamedTuple):
 
 
 @asynccontextmanager
-async def reading(history: History, view: StateView) -> AsyncIterator["Timeline"]:
+async def reading(history: History, view: StateView) -> AsyncIterator[Timeline]:
     """Yield the history as it is now; entries that are applied meanwhile are not in it."""
     await history.prepare()
     state, timeline = history.state, Timeline(history, view.applied_index())
@@ -521,7 +521,7 @@ class Timeline:
         last_index: int,
         undone: dict[NodeKey, Node | None],
         keys: Collection[NodeKey] | None = None,
-    ) -> AsyncGenerator[NodeChange, None]:
+    ) -> AsyncGenerator[NodeChange]:
         """Yield each change of a node after `index` and up to `last_index`, the newest first.
 
         `undone` must have the nodes that differed from today's at `last_index`, as they were then.

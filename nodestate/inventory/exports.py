@@ -60,7 +60,7 @@ def csv_of(headings: Sequence[str], rows: Iterable[Sequence[str | None]]) -> str
     # The writer quotes a cell with CR or LF only if its line terminator has that character. So it
     # is given CRLF, which is then removed from each row.
     writer = csv.writer(buffer, lineterminator="\r\n")
-    cells = (map(to_cell, row, headings) for row in rows)
+    cells = (map(to_cell, row, headings, strict=False) for row in rows)
     lines = []
     for row in chain([map(to_cell, headings)], cells):
         writer.writerow(row)

@@ -262,7 +262,7 @@ def parse_nodes(text: str) -> Any:
     except TextError as error:
         try:
             return msgspec.json.Decoder(dict).decode_lines(text)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             raise error from None
 
 

@@ -44,7 +44,7 @@ class Row(NamedTuple):
         """Return the cells that are not empty, trimmed."""
         return [*filter(None, map(trimmed, self.cells))]
 
-    def without_comment(self) -> "Row":
+    def without_comment(self) -> Row:
         for position, cell in enumerate(self.cells):
             found = re.search(r"(^|\s)#", cell)
             if found is None or ERROR_VALUE.fullmatch(cell):

@@ -151,7 +151,7 @@ class Workbook:
             timedelta_formats=book._timedelta_formats,  # noqa: SLF001  likewise
         )
 
-    def _rows(self, parser: Any, doubts: "_Doubts") -> Iterator[Row]:
+    def _rows(self, parser: Any, doubts: _Doubts) -> Iterator[Row]:
         # openpyxl's cells look up their format through a sheet, so give them an empty one.
         sheet = self._reader.wb.create_sheet()
         last_line = 0
@@ -165,7 +165,7 @@ class Workbook:
             yield Row(line, cells, is_after_gap=line > last_line + 1, is_whole=True)
             last_line = line
 
-    def _text_of(self, cell: Any, doubts: "_Doubts", *, is_formula: bool) -> str:
+    def _text_of(self, cell: Any, doubts: _Doubts, *, is_formula: bool) -> str:
         value = cell.value
         if is_formula and value is None and cell.data_type == "n":
             doubts.valueless.append(cell.coordinate)

@@ -149,7 +149,7 @@ def kill_timeout_ns_max(attributes: Mapping[str, str] | None) -> int:
     """Return the longest `kill_timeout` that nodestate's agent with these attributes honours."""
     try:
         return parse_duration_ns((attributes or {})[MAX_KILL_TIMEOUT])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return TIME_NS_MAX
 
 

@@ -9,7 +9,7 @@ import posixpath
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
-from typing import Annotated, Final, NamedTuple, TypeVar, override
+from typing import Annotated, Final, NamedTuple, override
 
 import msgspec
 from msgspec.structs import replace
@@ -20,9 +20,6 @@ from nodestate.model.fields import fields_of, records_in, types_in
 from nodestate.model.job import NAME_LENGTH_MAX, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS
-
-R = TypeVar("R", bound=Record)
-S = TypeVar("S", "Template", "Vault")
 
 NOMAD: Final = "nomad"
 CONSUL: Final = "consul"
@@ -290,7 +287,7 @@ def _first_view(view: JobBlocks) -> JobBlocks:
 def _read_blocks(job: Job, group: TaskGroup, task: Task | None) -> Blocks:
     faults: dict[str, str] = {}
 
-    def read(name: str, kind: type[R]) -> list[R]:
+    def read[R: Record](name: str, kind: type[R]) -> list[R]:
         sent = getattr(task or group, name, None)
         if kind is Vault and sent is not None:
             sent = [sent]
@@ -318,7 +315,7 @@ def templates_of(task: Task) -> list[Template]:
     return [_with_signal(one) for one in msgspec.convert(sent, list[Template])]
 
 
-def _with_signal(sent: S) -> S:
+def _with_signal[S: (Template, Vault)](sent: S) -> S:
     if sent.change_mode != "signal":
         return sent
     return replace(sent, change_signal=sent.change_signal.upper() or CHANGE_SIGNAL)

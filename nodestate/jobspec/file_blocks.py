@@ -50,7 +50,7 @@ class Field(NamedTuple):
     key: str = ""
     schema: Any = None
 
-    def named(self, key: str) -> "Field":
+    def named(self, key: str) -> Field:
         return self._replace(key=key)
 
 

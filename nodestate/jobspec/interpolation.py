@@ -78,7 +78,7 @@ class _Config:
         self._names = Filler(self._variables)
 
     @cached_property
-    def _evaluator(self) -> "ConfigEvaluator":
+    def _evaluator(self) -> ConfigEvaluator:
         # The grammar takes 0.2 s to load, and most configs have only names.
         from nodestate.languages.hcl.task_config import ConfigEvaluator  # noqa: PLC0415
 

@@ -138,7 +138,7 @@ def mistake_faults(job: Job) -> Iterator[str]:
                     yield f'Task "{group.name}.{task.name}": {fault}'
 
 
-def _faults(owner: TaskGroup | Task, blocks: Blocks, ports: "_Ports") -> Iterator[str]:
+def _faults(owner: TaskGroup | Task, blocks: Blocks, ports: _Ports) -> Iterator[str]:
     yield from _service_faults(blocks.services, ports)
     yield from _secret_faults(blocks)
     yield from _duration_faults(_durations(owner))

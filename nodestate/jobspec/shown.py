@@ -6,7 +6,7 @@ task's restart policy, and the implied constraints. So a job reads the same whic
 it, and does not change when a client reads it and sends it back.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -17,8 +17,6 @@ from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.decoding import value_at
 from nodestate.model.deployment import with_explicit_pace
 from nodestate.model.job import DEFAULT_NAMESPACE, Job, Opaque, Task, TaskGroup
-
-B = TypeVar("B", Task, TaskGroup)
 
 
 def shown_job(job: Job, *, is_for_agent: bool = False) -> Job:
@@ -92,7 +90,7 @@ def _completed(holder: Task | TaskGroup, blocks: Blocks, name: str) -> Opaque:
     if name in blocks.faults:
         return written
     read = msgspec.to_builtins(getattr(blocks, name))
-    return list(map(_with_unknown_keys, read, written)) if read else None
+    return list(map(_with_unknown_keys, read, written, strict=False)) if read else None
 
 
 def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
@@ -110,7 +108,9 @@ def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
         del shown["CheckRestart"]  # each check has inherited it
         if shown["Checks"]:
             checks = value_at(written, "Checks")
-            shown["Checks"] = [*map(_with_unknown_keys, shown["Checks"], checks)]
+            shown["Checks"] = [
+                *map(_with_unknown_keys, shown["Checks"], checks, strict=False)
+            ]
     return shown | _unknown_keys(block, written)
 
 
@@ -132,7 +132,7 @@ def with_named_services(job: Job) -> Job:
     if blocks_of(job).are_too_many:
         return job
 
-    def named(group: TaskGroup, holder: B) -> B:
+    def named[B: (Task, TaskGroup)](group: TaskGroup, holder: B) -> B:
         return replace(
             holder, services=_completed_fields(job, group, holder)["services"]
         )
@@ -185,7 +185,9 @@ def _written_group(sent: Job, group: TaskGroup, known: Job) -> TaskGroup:
     )
 
 
-def _with_stored_values(job: Job, group: TaskGroup, sent: B, stored: B) -> B:
+def _with_stored_values[B: (Task, TaskGroup)](
+    job: Job, group: TaskGroup, sent: B, stored: B
+) -> B:
     """Return `sent` with the value from `stored` in each field where the two mean the same."""
     if sent == stored:
         return sent

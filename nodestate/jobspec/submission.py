@@ -63,7 +63,7 @@ class Submission(NamedTuple):
     faults_as_sent: tuple[str, ...] = ()
     """The faults of parts that `job` does not have, such as unknown keys."""
 
-    def with_warning(self, *warnings: str) -> "Submission":
+    def with_warning(self, *warnings: str) -> Submission:
         _, *others = self.warnings.split("\n* ")
         return self._replace(warnings=warnings_text([*warnings, *others]))
 

@@ -328,7 +328,7 @@ def _is_valid(field: str, term: str) -> bool:
     alone[_FIELDS.index(field)] = nearest[1] if nearest else term
     try:
         CronSim(" ".join(alone), _SOME_TIME)
-    except (CronSimError, AssertionError):  # cronsim fails an assertion on `5L/2`
+    except CronSimError, AssertionError:  # cronsim fails an assertion on `5L/2`
         return False
     return True
 

@@ -208,9 +208,7 @@ class Keeper:
             if not process.is_running:
                 raise ClusterError(describe_exit(process))
 
-    async def _watch(
-        self, session: aiohttp.ClientSession, reporter: "_Reporter"
-    ) -> None:
+    async def _watch(self, session: aiohttp.ClientSession, reporter: _Reporter) -> None:
         """Start servers when other terminals ask for it, and report what happens to the servers."""
         running = set(self._processes)
         while True:

@@ -92,7 +92,7 @@ def _cause(health: str) -> str:
     """Return the message in a health check's answer, or else all of the answer."""
     try:
         return str(msgspec.json.decode(health)["server"]["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return health
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from nodestate.planning.randomness import SeededRandom
     from nodestate.server.server import Parts
 
-T = TypeVar("T")
 
 SWITCHES_VARIABLE: Final = "NODESTATE_FAULT_SWITCHES"
 """The environment variable that tells a server where its switches are."""
@@ -147,7 +146,7 @@ class _Switched:
             self._connection.write(data)
 
 
-def with_switches(parts: "Parts", environment: Mapping[str, str]) -> "Parts":
+def with_switches(parts: Parts, environment: Mapping[str, str]) -> Parts:
     """Return a server's `parts`, wrapped to obey the switches file that `environment` names.
 
     If the environment names no such file, the parts are returned unchanged.
@@ -161,7 +160,7 @@ def with_switches(parts: "Parts", environment: Mapping[str, str]) -> "Parts":
     def make_network(*args: Any, **kwargs: Any) -> Network:
         return SwitchedNetwork(parts.make_network(*args, **kwargs), switches)
 
-    def node_order(items: Sequence[T], rng: "SeededRandom") -> Iterator[T]:
+    def node_order[T](items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
         if in_order_path.exists():
             return iter(items)
         return parts.node_order(items, rng)

@@ -14,7 +14,7 @@ import re
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import cache, partial
 from types import NoneType
-from typing import Any, Final, NamedTuple, TypeVar, get_origin
+from typing import Any, Final, NamedTuple, get_origin
 
 import msgspec
 from msgspec import inspect
@@ -34,12 +34,11 @@ KEY_CHARACTERS_MAX: Final = 64
 
 _DURATION: Final = re.compile(r"-?(?:[0-9.]{1,20}(?:ns|us|ms|s|m|h|d)){1,6}")
 
-T = TypeVar("T", bound=msgspec.Struct)
 
 _Fit = Callable[[Any], Any]
 
 
-def to_struct(value: Any, kind: type[T], where: str = "") -> T:
+def to_struct[T: msgspec.Struct](value: Any, kind: type[T], where: str = "") -> T:
     """Convert parsed JSON into a struct, or raise `RequestError`; `null` counts as `{}`.
 
     `where` is the path of a value that is only a part of the body.
@@ -332,7 +331,7 @@ class Key(NamedTuple):
     """A known key, with the keys of the block, list of blocks or map of blocks under it."""
 
     name: str
-    inner: "Keys | None" = None
+    inner: Keys | None = None
     record: type[msgspec.Struct] | None = None
     is_map: bool = False
     is_optional: bool = False

@@ -4,7 +4,7 @@ Only MessagePack contains the value of a `Secret`.
 """
 
 import struct
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -16,8 +16,6 @@ from nodestate.model.text import (
     format_rfc3339,
     parse_rfc3339,
 )
-
-T = TypeVar("T")
 
 TIME_NS_MIN: Final = -(2**63)
 TIME_NS_MAX: Final = 2**64 - 1
@@ -83,7 +81,7 @@ def encode_json(value: object) -> bytes:
     return JSON.encode(value)
 
 
-def msgpack_decoder(kind: type[T]) -> msgspec.msgpack.Decoder[T]:
+def msgpack_decoder[T](kind: type[T]) -> msgspec.msgpack.Decoder[T]:
     """Return a decoder for values that `MSGPACK` wrote."""
     return msgspec.msgpack.Decoder(kind, dec_hook=_from_msgpack)
 

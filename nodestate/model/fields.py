@@ -2,12 +2,10 @@
 
 from collections.abc import Callable, Iterator
 from functools import cache
-from typing import Any, NamedTuple, TypeVar, cast, get_args, get_origin
+from typing import Any, NamedTuple, cast, get_args, get_origin
 
 import msgspec
 from msgspec.structs import FieldInfo, fields, replace
-
-T = TypeVar("T")
 
 fields_of = cache(fields)
 
@@ -59,7 +57,7 @@ class Rewriter:
         self._rewrite = rewrite
         self._paths_of = cache(self._find_paths)
 
-    def __call__(self, value: T) -> T:
+    def __call__[T](self, value: T) -> T:
         """Return a record, or a collection of records, with the chosen fields rewritten."""
         return cast("T", self._visit(value))
 

@@ -30,7 +30,7 @@ class ObjectDiff(Record, frozen=True, kw_only=True):
     type: DiffType = DiffType.NONE
     name: str = ""
     fields: tuple[FieldDiff, ...] | None = None
-    objects: tuple["ObjectDiff", ...] | None = None
+    objects: tuple[ObjectDiff, ...] | None = None
 
 
 class TaskDiff(ObjectDiff, frozen=True, kw_only=True):

@@ -33,7 +33,7 @@ class Ping(NamedTuple):
     """Whether the leader counted the answer to the previous ping, and restarted the node's TTL."""
 
     @classmethod
-    def of(cls, value: int) -> "Ping":
+    def of(cls, value: int) -> Ping:
         """Decode a ping's 32 bits: the lowest is `is_counted`, the rest the interval in ms."""
         return cls((value >> 1) / 1000, bool(value & 1))
 

@@ -1,7 +1,7 @@
 """The service registry's record: where one allocation offers one service."""
 
 from collections.abc import Callable, Sequence
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
@@ -79,17 +79,14 @@ class ServiceReport(Record, frozen=True, kw_only=True):
     """The server that received the report, and the agent's session; empty for Nomad's agent."""
 
 
-_Instance = TypeVar("_Instance", bound=ServiceInstance)
-
-
-def as_heard(one: _Instance) -> _Instance:
+def as_heard[Instance: ServiceInstance](one: Instance) -> Instance:
     """Return an unreachable instance with the health that it would have if its node were heard."""
     return replace(one, health=one.check_status)
 
 
-def selected(
-    instances: Sequence[_Instance], is_wanted: Callable[[_Instance], bool]
-) -> list[_Instance]:
+def selected[Instance: ServiceInstance](
+    instances: Sequence[Instance], is_wanted: Callable[[Instance], bool]
+) -> list[Instance]:
     """Return the wanted instances. If there is none, try the unreachable ones `as_heard`.
 
     An unreachable instance may well serve, so it is a better answer than none. That has to be

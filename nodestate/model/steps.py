@@ -7,12 +7,9 @@ yield only if the input is long.
 from collections.abc import Callable, Generator, Sequence
 from heapq import merge
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-R = TypeVar("R")
-T = TypeVar("T")
-
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 """A computation that yields between steps, and returns its result."""
 
 STEP_RECORDS: Final = 128
@@ -21,7 +18,7 @@ RUN_RECORDS: Final = 1024
 """How many records one step sorts."""
 
 
-def filtered(
+def filtered[T](
     is_kept: Callable[[T], object], items: Sequence[T], step_records: int = 0
 ) -> Steps[list[T]]:
     """Return the items for which `is_kept` is true.
@@ -37,7 +34,7 @@ def filtered(
     return found
 
 
-def mapped(function: Callable[[T], R], items: Sequence[T]) -> Steps[list[R]]:
+def mapped[T, R](function: Callable[[T], R], items: Sequence[T]) -> Steps[list[R]]:
     found: list[R] = []
     for start in range(0, len(items), STEP_RECORDS):
         if start:
@@ -46,7 +43,7 @@ def mapped(function: Callable[[T], R], items: Sequence[T]) -> Steps[list[R]]:
     return found
 
 
-def ordered(items: Sequence[T], key: Callable[[T], Any]) -> Steps[list[T]]:
+def ordered[T](items: Sequence[T], key: Callable[[T], Any]) -> Steps[list[T]]:
     if len(items) <= RUN_RECORDS:
         return sorted(items, key=key)
     runs: list[list[T]] = []

@@ -18,14 +18,12 @@ newest that the server knows as `state_version_max`.
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import FieldInfo, astuple
 
 from nodestate.model.fields import Rewriter, fields_of, records_in, types_in
-
-T = TypeVar("T")
 
 NODE_POOLS_VERSION: Final = 1
 """Adds node pools."""
@@ -258,7 +256,7 @@ def version_of_fields(value: object) -> int:
     return next(needed, 0)
 
 
-def without_newer_fields(value: T, version: int) -> T:
+def without_newer_fields[T](value: T, version: int) -> T:
     """Return a command or record with the defaults in all fields that `version` lacks."""
     return _resetter(version, keeps_optional=False)(value)
 

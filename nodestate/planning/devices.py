@@ -113,7 +113,7 @@ class DeviceNeeds:
                 liked += weight
         return Offer(liked, (device.vendor, device.type, device.name), tuple(ids))
 
-    def _spend(self, weight: int) -> Generator[None, None, None]:
+    def _spend(self, weight: int) -> Generator[None]:
         self._spent += weight
         if self._spent > WEIGHT_PER_STEP:
             self._spent = weight

@@ -8,7 +8,7 @@ why a drain is waiting.
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from itertools import chain, filterfalse, islice
-from typing import Final, NamedTuple, TypeVar, override
+from typing import Final, NamedTuple, override
 
 from sortedcontainers import SortedKeyList
 
@@ -41,8 +41,6 @@ from nodestate.planning.moves import Lack, Missing, awaited_copies, groups_witho
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.reconciled import BY_CREATION, in_order
 
-T = TypeVar("T")
-
 DRAINS_PER_COMMAND_MAX: Final = 512
 MARKS_PER_COMMAND_MAX: Final = 256
 
@@ -74,7 +72,7 @@ class DrainPlan(NamedTuple):
 def plan_drains(
     state: State,
     now_ns: int,
-    waiting: "WaitingDrains | None" = None,
+    waiting: WaitingDrains | None = None,
     guard: Guard = UNGUARDED,
 ) -> Steps[DrainPlan]:
     """Return what to do about drains now; with the cache `waiting`, unchanged nodes are skipped.
@@ -120,7 +118,7 @@ def plan_drains(
     )
 
 
-def _movable_ids(state: State, job: Job, waiting: "WaitingDrains") -> Steps[list[str]]:
+def _movable_ids(state: State, job: Job, waiting: WaitingDrains) -> Steps[list[str]]:
     ids: list[str] = []
     for group in job.task_groups:
         queue = waiting.queues.get((job.key, group.name))
@@ -157,7 +155,7 @@ def drain_commands(
         yield CompleteDrains(at_ns=now_ns, asked_by=SERVER, drains=drains)
 
 
-def in_batches(items: Iterable[T], size_max: int) -> Iterator[tuple[T, ...]]:
+def in_batches[T](items: Iterable[T], size_max: int) -> Iterator[tuple[T, ...]]:
     rest = iter(items)
     while batch := tuple(islice(rest, size_max)):
         yield batch

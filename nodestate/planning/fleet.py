@@ -9,7 +9,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import chain, compress, islice
 from operator import is_not
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.jobspec.agent_support import has_consul
@@ -21,9 +21,6 @@ from nodestate.model.steps import RUN_RECORDS, STEP_RECORDS, Steps, filtered
 from nodestate.planning.guard import UNGUARDED, Guard, of_node
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.ranking import Conditions, NodeCheck, Reasons, SpreadValues
-
-L = TypeVar("L", bound=Hashable)
-T = TypeVar("T")
 
 READY_KEPT_MAX: Final = 16
 """How many lists of ready nodes are cached; there is one per pool and set of datacenters."""
@@ -48,7 +45,7 @@ def is_open(node: Node) -> bool:
     )
 
 
-class _Version(NamedTuple, Generic[L, T]):
+class _Version[L: Hashable, T](NamedTuple):
     nodes_index: int
     nodes: Mapping[NodeKey, Node]
     labels: dict[NodeKey, L]
@@ -56,7 +53,7 @@ class _Version(NamedTuple, Generic[L, T]):
     summary: T
 
 
-class _Partition(Generic[L, T]):
+class _Partition[L: Hashable, T]:
     """Groups the nodes by a computed label, and after a change relabels only the changed nodes.
 
     Nodes with the label `None` are left out. `summarize` gets each label with its sorted node keys,
@@ -113,7 +110,7 @@ def _changed_keys(
     """Return the keys of new, changed and removed nodes, without a Python call per node."""
     changed: list[NodeKey] = []
     keys = iter(new)
-    are_changed = map(is_not, new.values(), map(old.get, new))
+    are_changed = map(is_not, new.values(), map(old.get, new), strict=True)
     for start in range(0, len(new), RUN_RECORDS):
         if start:
             yield
@@ -125,7 +122,7 @@ def _changed_keys(
     return changed
 
 
-def _move(
+def _move[L: Hashable](
     labels: dict[NodeKey, L],
     keys: dict[L, list[NodeKey]],
     moved: list[tuple[NodeKey, L | None]],
@@ -326,7 +323,7 @@ class FleetCache:
         return _used(surveys, name, lambda: Survey(job, conditions), SURVEYS_KEPT_MAX)
 
 
-def _used(
+def _used[T](
     kept: dict[Hashable, T], name: Hashable, make: Callable[[], T], size: int
 ) -> T:
     """Return an entry of the LRU cache `kept`, calling `make` if the entry is missing.

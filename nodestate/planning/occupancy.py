@@ -12,15 +12,12 @@ for both values, because either allocation may be the one that stays.
 from collections import Counter
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TypeVar
 
 from nodestate.fsm.capacity import Claim, Room, Usage, claim_of, held_part, takes_room
 from nodestate.fsm.state import State
 from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocatedResources, Allocation
 from nodestate.model.node import NodeKey
-
-K = TypeVar("K")
 
 GroupCounts = dict[str, dict[NodeKey, int]]
 """The number of a job's non-terminal allocations, by group and node. Counts of 0 are left out."""
@@ -50,7 +47,7 @@ class Tally(dict[str, int]):
             _add(self.frequencies, before + change, 1)
 
 
-def _add(counts: dict[K, int], key: K, change: int) -> None:
+def _add[K](counts: dict[K, int], key: K, change: int) -> None:
     total = counts[key] = counts.get(key, 0) + change
     if not total:
         del counts[key]
@@ -111,7 +108,7 @@ class Occupancy:
 
     def start_tally(
         self, target: str, group_name: str | None, values: Mapping[NodeKey, str]
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Start counting the allocations of the job, or of one group, by a node property.
 
         `values` has each node's value of the property `target`. The tally then follows the plan.

@@ -562,7 +562,7 @@ class NodeSelector:
     def pair(self, outgoing: Allocation, copy_key: NodeKey | None) -> None:
         self._context.occupancy.pair(outgoing, copy_key)
 
-    def for_version(self, job: Job) -> Steps["NodeSelector"]:
+    def for_version(self, job: Job) -> Steps[NodeSelector]:
         """Return a prepared selector for another version of the job, in the same plan."""
         context = self._context
         other = NodeSelector(context.state, job, {}, seed=())

@@ -7,9 +7,7 @@ generator, SplitMix64, is written out here.
 import hashlib
 from collections.abc import Iterator, Sequence
 from math import gcd
-from typing import Final, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Final, Protocol
 
 _MASK: Final = 0xFFFF_FFFF_FFFF_FFFF
 _STEP: Final = 0x9E37_79B9_7F4A_7C15
@@ -43,11 +41,11 @@ class NodeOrder(Protocol):
     Servers use `shuffled`, except in `nodestate test`, whose runs must all place work alike.
     """
 
-    def __call__(self, items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
+    def __call__[T](self, items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
         """Yield each item once."""
 
 
-def shuffled(items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
+def shuffled[T](items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
     """Yield each item once, from a random start by a random stride; nothing is copied."""
     count = len(items)
     position = stride = 0

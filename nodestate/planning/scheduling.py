@@ -230,7 +230,7 @@ class Scheduling:
             deployment_id=_deployment_id(state, self._evaluation),
         )
 
-    def _fail(self, ended: Evaluation, writer: "_EvaluationWriter") -> EvaluationResult:
+    def _fail(self, ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResult:
         failed = replace(ended, status=EVAL_FAILED, status_description=self._failure)
         if not self._failed_attempts or writer.type.runs_on_every_node:
             return EvaluationResult((writer.change(failed),))

@@ -133,7 +133,7 @@ def time_of(body: bytes) -> int:
         # The time follows an election's three fields of origin, or a configuration's members.
         time_position = 3 if body[0] == NOOP else 1
         return _time_decoder.decode(items[time_position])
-    except (msgspec.MsgspecError, IndexError):
+    except msgspec.MsgspecError, IndexError:
         return 0
 
 

@@ -55,7 +55,7 @@ class Configuration(msgspec.Struct, frozen=True, gc=False, array_like=True):
             return False
         return member.is_voter and member.incarnation == incarnation
 
-    def with_member(self, member: MemberEntry) -> "Configuration":
+    def with_member(self, member: MemberEntry) -> Configuration:
         """Return the configuration with a member added or changed."""
         others = tuple(
             other for other in self.members if other.server_id != member.server_id
@@ -63,7 +63,7 @@ class Configuration(msgspec.Struct, frozen=True, gc=False, array_like=True):
         members = sorted((*others, member), key=lambda one: one.server_id)
         return Configuration(tuple(members))
 
-    def without(self, server_id: str) -> "Configuration":
+    def without(self, server_id: str) -> Configuration:
         """Return the configuration without a member."""
         return Configuration(
             tuple(one for one in self.members if one.server_id != server_id)

@@ -7,7 +7,7 @@ with a default that means what the previous release means. Tags never change.
 
 from collections import deque
 from collections.abc import Callable
-from typing import Annotated, Final, Generic, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -263,7 +263,6 @@ EngineMessage = (
 Send = Callable[[str, Message], bool]
 """Send a message to the peer with this id; returns `False` if that is not possible now."""
 
-T = TypeVar("T")
 
 # Reasons for which a server refuses work, as it sends them to other servers.
 TOO_MANY_PROPOSALS: Final = "too many writes are under way (proposals_max)"
@@ -290,7 +289,7 @@ def encode_frame(message: Message | HandshakeMessage) -> bytes:
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
-class FrameReader(Generic[T]):
+class FrameReader[T]:
     """Turns a stream of bytes, fed in pieces of any size, into messages.
 
     Buffers at most one frame and the piece that was fed last. After a `FrameError` the reader

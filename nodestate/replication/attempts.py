@@ -72,7 +72,7 @@ class Pending(msgspec.Struct, eq=False):
 
     origin: Origin
     floor: int
-    attempt: "Attempt | None" = None
+    attempt: Attempt | None = None
     may_be_applied: bool = False
     resolved: Resolved | None = None
 
@@ -89,7 +89,7 @@ class Attempt(msgspec.Struct, eq=False):
     pending: Pending
     give_up_at_s: float
     is_only: bool
-    ending: "asyncio.Future[AttemptEnding]"
+    ending: asyncio.Future[AttemptEnding]
     peer_id: str | None = None  # the leader that the attempt was sent to, if any
     index: int = 0  # the index of the attempt's entry, once known
     term: int = 0  # the term of that entry; until then, the term when it was sent
@@ -356,7 +356,7 @@ class Appender:
             # TooBusyError is a kind of NoLeaderError. Let it pass, so that the caller can report
             # the overload.
             raise
-        except (JournalError, NoLeaderError):
+        except JournalError, NoLeaderError:
             return False
         return True
 

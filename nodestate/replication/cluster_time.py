@@ -240,7 +240,7 @@ class Timekeeper:
                 peer_id, b"", deadline_s=READING_S_MAX, kind=CLOCK
             )
             answer = _ANSWER.decode(encoded)
-        except (NoLeaderError, OutcomeUnknownError, msgspec.DecodeError):
+        except NoLeaderError, OutcomeUnknownError, msgspec.DecodeError:
             return
         wall = self._span(answer.wall_ns, asked_s)
         cluster_ns = answer.cluster_ns

@@ -180,7 +180,7 @@ class SystemNetwork:
 
     async def listen(
         self, host: str, port: int, accept: Callable[[], ConnectionHandler]
-    ) -> "SystemListener":
+    ) -> SystemListener:
         """Listen on an address, and call `accept` to get a handler for each new connection.
 
         Raises `ConfigError` if the address cannot be bound, or if there is no TLS and the
@@ -269,7 +269,7 @@ class SystemNetwork:
 class SystemListener:
     """A bound socket."""
 
-    def __init__(self, server: asyncio.Server, handshakes: "_Handshakes") -> None:
+    def __init__(self, server: asyncio.Server, handshakes: _Handshakes) -> None:
         self._server = server
         self._handshakes = handshakes
         self._port = int(server.sockets[0].getsockname()[1])
@@ -408,7 +408,7 @@ class _AcceptedSocket(_TlsProtocol):
         self,
         stream: TlsStream,
         accept: Callable[[], ConnectionHandler],
-        handshakes: "_Handshakes",
+        handshakes: _Handshakes,
     ) -> None:
         super().__init__(stream)
         self._accept = accept

@@ -232,7 +232,7 @@ class SnapshotSender:
             return b""
         try:
             data = await self._store.read_piece(info, offset, length)
-        except (JournalError, SnapshotError):
+        except JournalError, SnapshotError:
             newest = self._store.newest()
             if newest is None or newest.name == info.name:
                 raise

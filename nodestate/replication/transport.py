@@ -55,29 +55,29 @@ keeping up."""
 class OutgoingOwner(Protocol):
     """The callbacks of an outgoing link."""
 
-    def take_answer(self, link: "Outgoing", answer: Welcome | HelloRefusal) -> bool:
+    def take_answer(self, link: Outgoing, answer: Welcome | HelloRefusal) -> bool:
         """Handle the peer's answer to the handshake, and say whether to keep the link open."""
 
-    def take_end(self, link: "Outgoing", reason: str) -> None:
+    def take_end(self, link: Outgoing, reason: str) -> None:
         """Handle the end of the link; called once for each link."""
 
 
 class IncomingOwner(Protocol):
     """The callbacks of an incoming link."""
 
-    def admit(self, link: "Incoming") -> bool:
+    def admit(self, link: Incoming) -> bool:
         """Say whether a new link may wait for its `Hello`; if not, the link is aborted."""
 
-    def judge(self, link: "Incoming", hello: Hello) -> Welcome | HelloRefusal:
+    def judge(self, link: Incoming, hello: Hello) -> Welcome | HelloRefusal:
         """Answer a peer's handshake; accepting it ends the peer's older link."""
 
     def deliver(self, peer_id: str, message: Message) -> None:
         """Handle a peer's message; must not raise."""
 
-    def complain(self, link: "Incoming", reason: str) -> None:
+    def complain(self, link: Incoming, reason: str) -> None:
         """Record why an incoming link was refused or cut off."""
 
-    def forget(self, link: "Incoming") -> None:
+    def forget(self, link: Incoming) -> None:
         """Handle the end of the link; called once, and only if `admit` accepted the link."""
 
 
@@ -570,7 +570,7 @@ class PeerTransport:
             lambda: float(sum(peer.is_up for peer in self._peers.values())),
         )
 
-    async def _dial(self, peer: "_DialledPeer") -> None:
+    async def _dial(self, peer: _DialledPeer) -> None:
         """Keep one connection to the peer, until the peer is removed or the transport is closed."""
         while not (self._is_closed or peer.is_gone):
             peer.wake.clear()
@@ -578,7 +578,7 @@ class PeerTransport:
             if not peer.wake.is_set():
                 await self._back_off(peer)
 
-    async def _connect(self, peer: "_DialledPeer") -> None:
+    async def _connect(self, peer: _DialledPeer) -> None:
         """Dial the peer once; return when the attempt has failed or the connection has ended."""
         hello = partial(self._handshake.hello, peer.peer_id)
         link = Outgoing(peer.peer_id, hello, self)
@@ -595,12 +595,12 @@ class PeerTransport:
         finally:
             timer.cancel()
 
-    async def _back_off(self, peer: "_DialledPeer") -> None:
+    async def _back_off(self, peer: _DialledPeer) -> None:
         """Wait for the back-off with jitter, or until `peer.wake` is set."""
         pause_s = peer.backoff.next_pause_s() * (0.5 + self._ids.jitter() / 2)
         await wait_or_set(peer.wake, self._clock, pause_s)
 
-    def _note_failure(self, peer: "_DialledPeer", reason: str) -> None:
+    def _note_failure(self, peer: _DialledPeer, reason: str) -> None:
         """Log a failure to reach the peer, but only the first one since it was last connected."""
         if not peer.has_failed and not self._is_closed:
             peer.has_failed = True

@@ -98,7 +98,7 @@ def decode(data: bytes, *, keeps_bytes: bool = False) -> tuple[Any, int]:
     if len(data) <= FLAT_BYTES_MAX and not keeps_bytes:
         try:
             flat = _FLAT.decode(data)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             pass  # the message is nested, or contains a time
         else:
             return flat, len(flat)

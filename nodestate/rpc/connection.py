@@ -34,14 +34,14 @@ class MemoryBudget:
         self._bytes_max = bytes_max
         self._held: dict[Connection, int] = {}
 
-    def update(self, connection: "Connection", byte_count: int) -> None:
+    def update(self, connection: Connection, byte_count: int) -> None:
         self.byte_count += byte_count - self._held.get(connection, 0)
         self._held[connection] = byte_count
         while self.byte_count > self._bytes_max:
             largest = max(self._held, key=self._held.__getitem__)
             largest.abort("it held the most memory (rpc_buffered_bytes_max)")
 
-    def release(self, connection: "Connection") -> None:
+    def release(self, connection: Connection) -> None:
         self.byte_count -= self._held.pop(connection, 0)
 
 
@@ -61,7 +61,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(
         self,
-        on_stream: Callable[["Stream"], None],
+        on_stream: Callable[[Stream], None],
         budget: MemoryBudget,
         *,
         is_client: bool = False,
@@ -178,7 +178,7 @@ class Connection(asyncio.Protocol):
         """Say whether another long-lived stream could keep the agent's own calls out."""
         return len(self.session.streams) >= yamux.STREAMS_MAX - RESERVED_STREAMS
 
-    def open(self) -> "Stream":
+    def open(self) -> Stream:
         if self.closed.is_set():
             raise ConnectionResetError("the connection has ended")
         stream = (

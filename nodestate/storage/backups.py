@@ -198,7 +198,7 @@ class BackupDirectory:
             with path.open("rb") as file:
                 meta = decode_opening(file.read(OPENING_BYTES_MAX))
                 status = os.fstat(file.fileno())
-        except (ValueError, SnapshotError, OSError):
+        except ValueError, SnapshotError, OSError:
             return None
         if (meta.cluster_id, meta.index) != (self._cluster_id, int(match[2])):
             return None

@@ -15,7 +15,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 
@@ -34,7 +34,6 @@ from nodestate.system.portable import (
 
 log = structlog.get_logger(__name__)
 
-T = TypeVar("T")
 
 LOCK_NAME: Final = "lock"
 UNFINISHED_SUFFIX: Final = ".tmp"
@@ -276,12 +275,12 @@ class SystemDisk:
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(self._maker, self.remove_file, name)
 
-    def create_file(self, name: str, bytes_allocated: int) -> "SystemFile":
+    def create_file(self, name: str, bytes_allocated: int) -> SystemFile:
         """Create a file of this size, with its blocks allocated; blocks the event loop."""
         path = self._path_of(name)
         return self._file(path, self._allocated(path, bytes_allocated))
 
-    async def prepare_file(self, name: str, bytes_allocated: int) -> "SystemFile":
+    async def prepare_file(self, name: str, bytes_allocated: int) -> SystemFile:
         """Create a file of this size without blocking the event loop."""
         path = self._path_of(name)
         future = self._maker.submit(self._allocated, path, bytes_allocated)
@@ -293,14 +292,14 @@ class SystemDisk:
             raise
         return self._file(path, descriptor)
 
-    def open_file(self, name: str) -> "SystemFile":
+    def open_file(self, name: str) -> SystemFile:
         """Open a file for reading and writing."""
         path = self._path_of(name)
         with _as_journal_error("open", path):
             descriptor = self._directory.open(name, os.O_RDWR)
         return self._file(path, descriptor)
 
-    def map_file(self, name: str) -> "MappedSystemFile":
+    def map_file(self, name: str) -> MappedSystemFile:
         """Map a small file into memory."""
         with _as_journal_error("map", self._path_of(name)):
             descriptor = self._directory.open(name, os.O_RDWR)
@@ -313,7 +312,7 @@ class SystemDisk:
         """Return the id of this boot of the machine."""
         return boot_id()
 
-    def stage_file(self, name: str) -> "StagedSystemFile":
+    def stage_file(self, name: str) -> StagedSystemFile:
         """Begin a file under a temporary name; it is renamed to `name` when it is finished."""
         self._staged_count += 1
         return StagedSystemFile(
@@ -330,7 +329,7 @@ class SystemDisk:
         with _as_journal_error("read", self._path_of(name)):
             return await self.compute(read)
 
-    async def compute(self, work: Callable[[], T]) -> T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         """Run `work` on the snapshots' thread."""
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._snapshot_writer, work)
@@ -344,7 +343,7 @@ class SystemDisk:
         while self._directories:
             self._directories.pop().close()
 
-    def _file(self, path: Path, descriptor: int) -> "SystemFile":
+    def _file(self, path: Path, descriptor: int) -> SystemFile:
         return SystemFile(path, descriptor, self._writer, self._make_room)
 
     def _allocated(self, path: Path, bytes_allocated: int) -> int:
@@ -503,7 +502,7 @@ class StagedSystemFile:
 
     # The methods below run on the snapshots' thread.
 
-    async def _run(self, work: Callable[..., T], *arguments: object) -> T:
+    async def _run[T](self, work: Callable[..., T], *arguments: object) -> T:
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(self._writer, work, *arguments)
 
@@ -623,7 +622,7 @@ def _journal_error(action: str, path: Path, error: OSError) -> JournalError:
     return JournalError(f"cannot {action} {path}: {system_reason(error)}")
 
 
-def _with_room(make_room: MakeRoom, work: Callable[..., T], *arguments: object) -> T:
+def _with_room[T](make_room: MakeRoom, work: Callable[..., T], *arguments: object) -> T:
     """Call `work`; if the disk is full, call `make_room` and try `work` once more.
 
     `work` must be safe to repeat. A sync alone is not: after a failed sync the data may be gone.

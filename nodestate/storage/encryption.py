@@ -56,7 +56,7 @@ class Cipher:
         associated_data = variable_text(variable.key).encode()
         try:
             plain = self._aead.decrypt(nonce, encrypted, associated_data)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise ProblemError(Problem(500, DAMAGED)) from None
         return _ITEMS.decode(plain)
 

@@ -64,7 +64,7 @@ class ReadOnlyDirectory:
             return path.read_bytes()
         return None
 
-    def open_file(self, name: str) -> "_ReadOnlyFile":
+    def open_file(self, name: str) -> _ReadOnlyFile:
         return _ReadOnlyFile(self._path / name)
 
 

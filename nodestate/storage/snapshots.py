@@ -137,7 +137,7 @@ class SnapshotStore:
                 raise SnapshotError("it is gone")
             return self._loaded(load_content(content, info))
 
-    def receive(self, index: int, term: int, byte_count: int) -> "Receiving":
+    def receive(self, index: int, term: int, byte_count: int) -> Receiving:
         """Begin to receive a snapshot; `SnapshotError` if it is too large."""
         name = snapshot_name(index, term)
         if byte_count > SNAPSHOT_BYTES_MAX:

@@ -266,7 +266,7 @@ def allow_open_files(wanted: int = sys.maxsize) -> int:
     return limit
 
 
-def started_pool(thread_count: int, name: str) -> "futures.ThreadPoolExecutor":
+def started_pool(thread_count: int, name: str) -> futures.ThreadPoolExecutor:
     """Return a thread pool that never has to start a thread later.
 
     If a new thread runs out of memory, `Thread.start` waits for ever, and with it the event

@@ -12,7 +12,7 @@ import socket
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from functools import cached_property
-from typing import Any, Final, TypeVar, override
+from typing import Any, Final, override
 
 from nodestate.system.portable import BLOCK_S_MAX, LOOP_SOCKETS_MAX, loop_time_s
 
@@ -20,7 +20,6 @@ LOOK_UPS_MAX: Final = 64
 """The maximum number of look-ups that one resolver runs at once, including those whose callers have
 left."""
 
-T = TypeVar("T")
 _Host = str | bytes | None
 _Port = str | bytes | int | None
 _Question = tuple[_Host, _Port, int, int, int, int]
@@ -106,7 +105,7 @@ class ResolvingLoop(ResolverMixin, asyncio.SelectorEventLoop):
     _sockets: tuple[socket.socket, ...] = ()
 
     @classmethod
-    def run(cls, main: Coroutine[Any, Any, T]) -> T:
+    def run[T](cls, main: Coroutine[Any, Any, T]) -> T:
         """Like `asyncio.run`, but on a `ResolvingLoop`.
 
         A simulation in virtual time replaces both this method and `asyncio.run`.

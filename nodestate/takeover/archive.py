@@ -91,7 +91,7 @@ def _unzipping() -> Iterator[None]:
         yield
     except EOFError:
         raise SnapshotError(CUT_OFF) from None
-    except (gzip.BadGzipFile, zlib.error):
+    except gzip.BadGzipFile, zlib.error:
         raise SnapshotError("it is damaged: it cannot be unzipped") from None
 
 
@@ -174,7 +174,7 @@ class Archive:
                 )
         try:
             meta = msgspec.json.decode(self._small_files.get(META, b""), type=_Meta)
-        except (msgspec.MsgspecError, ValueError, RecursionError):
+        except msgspec.MsgspecError, ValueError, RecursionError:
             raise SnapshotError(f"{FOREIGN}: its {META} cannot be read") from None
         if meta.version != 1:
             raise SnapshotError(f"it has format {meta.version}; only format 1 is known")

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import cramjam
 import msgspec
@@ -84,8 +84,6 @@ from nodestate.takeover.records import (
 )
 from nodestate.takeover.report import Review, one_line
 from nodestate.takeover.settling import settle
-
-R = TypeVar("R")
 
 LEFT_OUT: Final = {
     8: ("Vault accessors", "there is no Vault here: revoke the tokens in Vault"),
@@ -220,10 +218,10 @@ class Conversion:
             self._review.losses.add(f"field {name}", "it is not understood")
         self._unknown.clear()
 
-    def _convert(self, fields: Fields, kind: type[R]) -> R:
+    def _convert[R](self, fields: Fields, kind: type[R]) -> R:
         return convert(fields, kind, self._unknown)
 
-    def _put(self, table: Table[Any, R], record: R, key: object = None) -> None:
+    def _put[R](self, table: Table[Any, R], record: R, key: object = None) -> None:
         if key is None and table.key_of is not None:
             key = table.key_of(record)
         if key in getattr(self.state, table.name):
@@ -561,7 +559,7 @@ class Conversion:
             plain = decrypt(key, variable.ciphertext, variable.key_id.encode())
             try:
                 return _ITEMS.decode(plain or b"")
-            except (msgspec.MsgspecError, ValueError):
+            except msgspec.MsgspecError, ValueError:
                 why = f"the key {variable.key_id} does not open them"
         elif self._has_keystore:
             why = f"the keystore lacks their key {variable.key_id}: is it another cluster's?"
@@ -582,7 +580,7 @@ class _WrappedKey(Record, frozen=True, kw_only=True):
 def _head(encoded: bytes | msgspec.Raw) -> _JobHead:
     try:
         return _JOB_HEAD.decode(encoded)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         raise RecordError("has no valid id, version or status of a job") from None
 
 

@@ -14,7 +14,7 @@ import tarfile
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator
 from hashlib import sha256
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 import msgspec
 
@@ -28,8 +28,6 @@ from nodestate.storage.snapshot_format import MAGIC
 from nodestate.takeover.archive import META, STATE, SUMS, Archive
 from nodestate.takeover.reading import INDEX_MARGIN, Imported
 from nodestate.takeover.report import NODESTATE
-
-T = TypeVar("T")
 
 UNKNOWN_INDEX_MARGIN: Final = 1000 * INDEX_MARGIN
 """How far the copy's index is above the snapshot's, if nodestate's latest index is unknown."""
@@ -204,8 +202,8 @@ def _member(
     return f"{digest.hexdigest()}  {name}\n".encode()
 
 
-def _decode(encoded: bytes, kind: type[T]) -> T:
+def _decode[T](encoded: bytes, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(encoded, type=kind)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         raise SnapshotError("it has a record that is not as Nomad writes it") from None

@@ -64,7 +64,7 @@ def decrypt(
     try:
         nonce, text = content[:NONCE_BYTES], content[NONCE_BYTES:]
         return AESGCM(key).decrypt(nonce, text, associated)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return None
 
 
@@ -82,7 +82,7 @@ def read_nomad_keys(path: Path) -> dict[str, bytes]:
     for file in files:
         try:
             stored = msgspec.json.decode(ascii_of(_read(file)), type=_KeyFile)
-        except (msgspec.MsgspecError, ValueError, RecursionError):
+        except msgspec.MsgspecError, ValueError, RecursionError:
             raise SnapshotError(f"{file} is no file of Nomad's keystore") from None
         if not stored.kek:
             continue
@@ -137,7 +137,7 @@ def _key_files(folder: Path) -> list[Path]:
     # `glob` will not do: it treats a directory that it may not read as empty.
     try:
         return sorted(one for one in folder.iterdir() if one.name.endswith(SUFFIX))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         raise SnapshotError(f"cannot read {folder}: {system_reason(error)}") from error

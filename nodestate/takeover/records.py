@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from functools import cache
 from itertools import compress
-from typing import Any, Final, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, cast
 
 import msgpack
 import msgspec
@@ -17,8 +17,6 @@ from msgspec import inspect
 from nodestate.model.decoding import INTEGER_MAX, INTEGER_MIN, NESTING_MAX
 from nodestate.model.encoding import TIME_NS_MAX, TIME_NS_MIN, decode_go_time
 from nodestate.model.text import NO_TIME, Timestamp
-
-T = TypeVar("T")
 
 VALUES_MAX: Final = 500_000
 """The maximum number of values in one record, which bounds the memory of the decoded record.
@@ -57,7 +55,7 @@ def split(encoded: bytes) -> dict[str, msgspec.Raw]:
         unpack(encoded)  # which counts the values
     try:
         return _PARTS.decode(encoded)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         raise RecordError(_NOT_A_RECORD) from None
 
 
@@ -83,7 +81,7 @@ def unpack(encoded: bytes | msgspec.Raw) -> Fields:
             max_array_len=min(len(encoded), VALUES_MAX),
             max_map_len=VALUES_MAX,
         )
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         # The library's text may quote the record.
         raise RecordError(_NOT_A_RECORD) from None
     if type(fields) is not dict:
@@ -95,7 +93,7 @@ def _refuse_extension(*_: object) -> NoReturn:
     raise ValueError
 
 
-def convert(fields: Fields, kind: type[T], unknown: set[str]) -> T:
+def convert[T](fields: Fields, kind: type[T], unknown: set[str]) -> T:
     """Convert Nomad's fields to an instance of `kind`.
 
     The name of each field that is set, but that nodestate's class lacks, is added to `unknown`.
@@ -104,7 +102,7 @@ def convert(fields: Fields, kind: type[T], unknown: set[str]) -> T:
     return record
 
 
-def take(fields: Fields, key: str, kind: type[T], default: T) -> T:
+def take[T](fields: Fields, key: str, kind: type[T], default: T) -> T:
     """Remove the field `key`, and return its value as a `kind`; `default` if it is absent or nil.
 
     This is for fields that nodestate's record lacks, or has in another form.

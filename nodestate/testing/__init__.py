@@ -97,7 +97,7 @@ def running_cluster(
     settings: Mapping[str, Setting] | None = None,
     snapshot: Snapshot = None,
     purged_nodes_rejoin: bool = True,
-) -> "Iterator[Cluster]":
+) -> Iterator[Cluster]:
     """Run `count` servers, and yield their `Cluster`; they stop when the block or process ends.
 
     `settings` are those of a server's configuration file. `NODESTATE_*` variables of this process

@@ -90,6 +90,6 @@ class Agents:
             if not fleet.is_adopted:
                 await fleet.leave()
 
-    async def _finish(self, work: "asyncio.Task[None]") -> None:
+    async def _finish(self, work: asyncio.Task[None]) -> None:
         self._told_to_end.set()
         await work

@@ -71,7 +71,7 @@ class Cluster(HttpFaults):
         directory: Path,
         *,
         poll_s: float = POLL_S,
-        rehearsal: "Rehearsal | None" = None,
+        rehearsal: Rehearsal | None = None,
         purged_nodes_rejoin: bool = True,
         clock: Clock | None = None,
     ) -> None:

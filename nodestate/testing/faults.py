@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import wraps
 from types import TracebackType
-from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
+from typing import Any, Final, Self, TypedDict, Unpack
 from urllib.parse import urlsplit
 
 from nodestate.client.sync import LoopThread
@@ -31,11 +31,8 @@ EXCHANGES_KEPT_MAX: Final = 40
 """How many of the latest requests are kept, to be shown in the report of a failed test."""
 REQUESTS_SHOWN_MAX: Final = 10
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def fault_block(
+def fault_block[**P, T](
     steps: Callable[P, Iterator[T]],
 ) -> Callable[P, AbstractContextManager[T]]:
     """Like `contextmanager`, but warn if the block is never entered."""

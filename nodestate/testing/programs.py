@@ -126,7 +126,7 @@ class Program:
                     del self._output[:-OUTPUT_BYTES_MAX]
 
 
-def at_the_end(script: str, argument: str) -> "subprocess.Popen[bytes]":
+def at_the_end(script: str, argument: str) -> subprocess.Popen[bytes]:
     """Start a shell that runs `script`, with `argument` as `$1`, once its input is closed.
 
     That happens when a `with` block around the result ends, or when this process dies, even by

@@ -60,16 +60,16 @@ class ProxyFault:
     hits: list[str] = field(default_factory=list)
     ended: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
 
-    def strike(self, passage: "Passage") -> None:
+    def strike(self, passage: Passage) -> None:
         """Act on an open connection; called for each when the fault begins, or becomes due."""
 
-    def on_connection(self, passage: "Passage") -> None:
+    def on_connection(self, passage: Passage) -> None:
         """Act on a new connection."""
 
-    def on_request(self, passage: "Passage") -> None:
+    def on_request(self, passage: Passage) -> None:
         """Act on a connection's new request, before the server gets it."""
 
-    def on_answer(self, exchange: "Exchange", piece: bytes) -> None:
+    def on_answer(self, exchange: Exchange, piece: bytes) -> None:
         """Note a piece of an answer that was sent to the client."""
 
     async def end(self) -> None:
@@ -96,7 +96,7 @@ class RequestFault(ProxyFault):
     writes: list[asyncio.Event] = field(default_factory=list, repr=False)
     """One event for each write that was hit, set once the proxy has finished with it."""
 
-    def takes(self, exchange: "Exchange") -> bool:
+    def takes(self, exchange: Exchange) -> bool:
         """Say whether the fault hits this request, and count the request."""
         if self.method is not None and self.method.upper() != exchange.method:
             return False
@@ -419,7 +419,7 @@ class Passage:
         self.send(answer)
         return False
 
-    async def _body(self, head: bytes) -> AsyncGenerator[bytes, None]:
+    async def _body(self, head: bytes) -> AsyncGenerator[bytes]:
         """Yield a request's body as it was sent, with the framing of its chunks."""
         reader = self._reader
         is_chunked = _CHUNKED.search(head) is not None

@@ -105,10 +105,10 @@ class Link:
             due_s += self._free_at_s - now_s
         return due_s
 
-    def add(self, stream: "_Stream") -> None:
+    def add(self, stream: _Stream) -> None:
         self._streams.add(stream)
 
-    def remove(self, stream: "_Stream") -> None:
+    def remove(self, stream: _Stream) -> None:
         self._streams.discard(stream)
 
 
@@ -301,7 +301,7 @@ class _End(asyncio.Protocol):
     """
 
     def __init__(
-        self, on_data: Callable[[bytes], None], on_lost: "Callable[[_End], None]"
+        self, on_data: Callable[[bytes], None], on_lost: Callable[[_End], None]
     ) -> None:
         self.transport: asyncio.Transport | None = None
         self.incoming: _Stream | None = None
@@ -457,7 +457,7 @@ def _sender(first: bytearray) -> str | None:
         return None
     try:
         _, _, server_id, *_ = msgspec.msgpack.decode(first[LENGTH_BYTES:][:length])
-    except (msgspec.MsgspecError, TypeError, ValueError):
+    except msgspec.MsgspecError, TypeError, ValueError:
         return ""
     return server_id if isinstance(server_id, str) else ""
 

@@ -455,7 +455,7 @@ def _test_to_paste(test: Test, steps: Sequence[At]) -> str:
     try:
         source = textwrap.dedent(inspect.getsource(test))
         function = ast.parse(source).body[0]
-    except (OSError, SyntaxError):
+    except OSError, SyntaxError:
         return hint
     for call in getattr(function, "decorator_list", ()):
         if isinstance(call, ast.Call) and ast.unparse(call.func).endswith(

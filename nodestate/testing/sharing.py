@@ -34,7 +34,7 @@ class SharedCluster:
             self._tidy_index = self._last_index()
             self.close = stack.pop_all().close
 
-    def take(self) -> "Cluster":
+    def take(self) -> Cluster:
         """Return the cluster for a test to use. `tidy` must be called before the next test."""
         self._tidy_index = None
         self.cluster.exchanges.clear()

@@ -20,7 +20,7 @@ def lay_out_from(
     count: int,
     settings: Mapping[str, Setting],
     ports: Sequence[int] = (),
-) -> "tuple[list[ServerFiles], Rehearsal | None]":
+) -> tuple[list[ServerFiles], Rehearsal | None]:
     """Write the configuration of `count` servers, and return their files and the loaded snapshot.
 
     With a snapshot, its state is also written into the first server's data directory. Without one,

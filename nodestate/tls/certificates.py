@@ -98,7 +98,7 @@ class Authority:
         try:
             old = x509.load_pem_x509_certificate(certificate_pem)
             old.verify_directly_issued_by(self._certificate)
-        except (ValueError, TypeError, InvalidSignature, x509.InvalidVersion):
+        except ValueError, TypeError, InvalidSignature, x509.InvalidVersion:
             raise ValueError("is no certificate of this CA") from None
         builder = x509.CertificateBuilder(
             old.issuer, old.subject, old.public_key(), x509.random_serial_number()
@@ -209,7 +209,7 @@ def root_of(chain_pem: bytes, others_pem: Sequence[bytes]) -> bytes:
 def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         return False
     return True
 

@@ -103,7 +103,7 @@ def http_authority(settings: ServerConfig) -> str:
     try:
         own, *others = (_read_file(settings, n) for n in names if getattr(settings, n))
         return certificates.root_of(own, others).decode()
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return (
             ""  # OpenSSL takes more forms of a CA, and the server must start with those
         )

@@ -39,7 +39,7 @@ class Waiter:
 
     __slots__ = ("_future", "_is_woken", "_keys", "_watch")
 
-    def __init__(self, watch: "Watch", keys: tuple[WatchKey, ...]) -> None:
+    def __init__(self, watch: Watch, keys: tuple[WatchKey, ...]) -> None:
         self._watch = watch
         self._keys = keys
         self._is_woken = False

@@ -1,7 +1,7 @@
 """The event stream: one line of JSON for the events of each log entry."""
 
 import builtins
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 
@@ -10,8 +10,6 @@ from nodestate.model.fields import with_empties
 from nodestate.model.node import Availability, Record
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
-
-T = TypeVar("T")
 
 
 class StreamedEvent(Record, frozen=True, kw_only=True):
@@ -27,7 +25,7 @@ class StreamedEvent(Record, frozen=True, kw_only=True):
     previous: Annotated[Availability | None, MAY_BE_ABSENT] = None
     job_version: Annotated[int | None, MAY_BE_ABSENT] = None
 
-    def record(self, kind: builtins.type[T]) -> T:
+    def record[T](self, kind: builtins.type[T]) -> T:
         """Decode the changed record, such as a `Node` for the topic `Node`."""
         raw = self.payload[self.topic]
         return with_empties(

@@ -221,7 +221,7 @@ async def test_the_ipv6_wildcard_address_accepts_ipv4_too(node):
         held = socket.create_server(
             ("::", 0), family=socket.AF_INET6, dualstack_ipv6=True
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pytest.skip("no IPv6")
     with held:
         port = held.getsockname()[1]

@@ -124,7 +124,7 @@ def pair(forwarded, monkeypatch):
     write(forwarding.OF_MACHINE, *hosts)
     with ExitStack() as stack:
         made = (socket.socket(type=socket.SOCK_DGRAM) for _ in hosts)
-        yield list(map(Resolver, map(stack.enter_context, made), hosts))
+        yield list(map(Resolver, map(stack.enter_context, made), hosts, strict=True))
 
 
 async def asking(node, *resolvers):

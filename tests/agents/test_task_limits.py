@@ -134,7 +134,7 @@ def cgroup(tmp_path):
     try:
         (mount,) = (one for one in mounts if (one / "cgroup.controllers").exists())
         (own := mount / f"test-{token_hex(4)}").mkdir()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pytest.skip("cannot make a cgroup (v2)")
     yield own
     kill_all_in(tmp_path)

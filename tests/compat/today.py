@@ -225,7 +225,7 @@ def _part_of(found, recorded):
         return {key: _part_of(found[key], recorded[key]) for key in kept}
     if isinstance(found, list) and isinstance(recorded, list) and recorded:
         shapes = chain(recorded, repeat(recorded[0]))
-        return [*map(_part_of, found, shapes)]
+        return [*map(_part_of, found, shapes, strict=False)]
     return found
 
 

@@ -135,7 +135,7 @@ def body_of(command, request):
             idempotency=request.idempotency,
         )
         decode_body(body)
-    except (JournalError, NotImplementedError, OverflowError, UnicodeError):
+    except JournalError, NotImplementedError, OverflowError, UnicodeError:
         return None
     return body
 

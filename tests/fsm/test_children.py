@@ -315,7 +315,7 @@ def test_an_idempotency_token_returns_the_same_child_until_the_child_is_purged()
         ).written_ids
         return id_[-1]
 
-    assert [*map(child_of, "12345", ("a", "a", "b", "", ""))] == [*"11345"]
+    assert [*map(child_of, "12345", ("a", "a", "b", "", ""), strict=True)] == [*"11345"]
     family.deregister(JobKey(("default", "job/dispatch-1")), is_purge=True)
     assert child_of("6", "a") == "6"
 

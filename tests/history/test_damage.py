@@ -71,7 +71,7 @@ async def is_whole(kept, truth):
     for read in reads:
         try:
             answered.append(await read())
-        except (HistoryError, TrimmedHistoryError, RequestError):
+        except HistoryError, TrimmedHistoryError, RequestError:
             answered.append(False)
     return all(answered)
 

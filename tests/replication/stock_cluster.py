@@ -40,7 +40,7 @@ pysyncobj.syncobj.monotonicTime = TIME
 class Seat(pysyncobj.transport.Transport):  # type: ignore[misc]  # untyped
     """A PySyncObj transport that sends one server's messages over the cluster's links."""
 
-    def __init__(self, cluster: "StockCluster", name: str) -> None:
+    def __init__(self, cluster: StockCluster, name: str) -> None:
         super().__init__(None, None, None)
         self._cluster = cluster
         self._name = name
@@ -65,7 +65,7 @@ class Seat(pysyncobj.transport.Transport):  # type: ignore[misc]  # untyped
 class StockServer(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     """A stock server whose state is a list of values, each with the index it was applied at."""
 
-    def __init__(self, cluster: "StockCluster", name: str, conf: Any) -> None:
+    def __init__(self, cluster: StockCluster, name: str, conf: Any) -> None:
         self.seat = Seat(cluster, name)
         self.told: list[tuple[str, str]] = []
         self.ends: Callable[[str], None] = lambda value: None

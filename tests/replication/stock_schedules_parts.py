@@ -222,7 +222,7 @@ def _try_tick(server):
     server.put("newAppendEntriesTime", 0)
     try:
         server.tick()
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         return False
     return True
 

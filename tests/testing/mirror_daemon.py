@@ -57,7 +57,7 @@ def main(bug):
                 known, skips = set(wanted), False
             mirror(wanted, known, bug)
             index = latest
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             index, skips = 0, bug == "reconnects at the present"
             time.sleep(0.1)
 

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, closing, suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import structlog
@@ -45,8 +45,7 @@ DISK_S_MAX: Final = 8.0
 # Not `READERS`: a crowd of callers must not hold up the agent's own work.
 _FILE_READERS: Final = Threads("call", 2)
 
-_Frames = AsyncGenerator[Frame, None]
-T = TypeVar("T")
+_Frames = AsyncGenerator[Frame]
 
 log = structlog.get_logger()
 
@@ -315,12 +314,12 @@ class Calls:
                 return
 
 
-async def _read(asked: _Asked, function: Callable[..., T], *arguments: object) -> T:
+async def _read[T](asked: _Asked, function: Callable[..., T], *arguments: object) -> T:
     reading = _FILE_READERS.run(function, *arguments)
     return await (reading if asked.follow else _in_time(reading))
 
 
-async def _in_time(work: Awaitable[T], remark: str = "") -> T:
+async def _in_time[T](work: Awaitable[T], remark: str = "") -> T:
     try:
         async with asyncio.timeout(DISK_S_MAX):
             return await work

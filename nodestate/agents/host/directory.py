@@ -122,7 +122,7 @@ def _identity(path: Path, ids: IdSource) -> _Stored:
 def read_identity(path: Path) -> _Stored:
     try:
         return msgspec.json.decode(path.read_bytes(), type=_Stored)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         raise ConfigError(
             f"{path} is damaged: restore it, or remove it to join as a new node"
         ) from None

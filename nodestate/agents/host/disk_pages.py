@@ -191,7 +191,7 @@ def _walk(tree: Tree, parts: Parts) -> Iterator[_Found]:
         with tree.directory(parts) as directory:
             own = os.fstat(directory)
             names = sorted(os.listdir(directory))  # noqa: PTH208  a descriptor
-    except (UnsafeEntryError, NotADirectoryError):
+    except UnsafeEntryError, NotADirectoryError:
         yield _Found(tree, parts, tree.root.lstat(), "left out")
         return
     for name in names:

@@ -94,7 +94,7 @@ class KnownServers:
             if kept.given == self.given:
                 await self._link(kept.cluster)
                 self._kept, self._cluster = kept, kept.cluster
-        except (OSError, ValueError, RecursionError, NodestateError):
+        except OSError, ValueError, RecursionError, NodestateError:
             return False
         return is_own
 

@@ -212,7 +212,7 @@ def other_user(name: str) -> pwd.struct_passwd | None:
         return None
     try:
         user = pwd.getpwnam(name)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise LaunchError(f'user "{name}" does not exist on this node') from None
     if user.pw_uid == os.geteuid():
         return None

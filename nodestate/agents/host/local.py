@@ -100,7 +100,7 @@ def is_going_down() -> bool:
         said = subprocess.check_output(ask, timeout=SYSTEMCTL_S_MAX)  # noqa: S603  fixed words
     except subprocess.CalledProcessError as error:  # for any state but `running`
         said = error.output
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return said.strip() == b"stopping"
 

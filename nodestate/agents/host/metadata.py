@@ -37,7 +37,7 @@ class Metadata:
             raise ConfigError(
                 f"the data directory's {FILE}: {system_reason(error)}"
             ) from error
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             raise ConfigError(
                 f"the data directory's {FILE} is damaged: restore it, or remove it to go by -meta alone"
             ) from None

@@ -6,7 +6,7 @@ in eight hex digits, a space, and the JSON that it covers. Bytes after that line
 """
 
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 from zlib import crc32
 
 import msgspec
@@ -34,7 +34,6 @@ PAGE_BYTES: Final = 4096
 TASK_ROOM_BYTES: Final = 8192
 """Room that a new file has for the events of each task."""
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -186,7 +185,7 @@ class RecordFile:
             log.warning("record not read", allocation=self._id, error=str(error))
             return b""
 
-    def _read_old(self, folder: str, file: str, kind: type[T]) -> T | None:
+    def _read_old[T](self, folder: str, file: str, kind: type[T]) -> T | None:
         name = f"{folder}/{self._id}/{file}"
         if content := self._read(name):
             self._old_names.add(name)
@@ -198,10 +197,10 @@ def _decoded(half: bytes) -> _Half | None:
     return _from_json(text, _Half) if checksum == b"%08x" % crc32(text) else None
 
 
-def _from_json(text: bytes, kind: type[T]) -> T | None:
+def _from_json[T](text: bytes, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(text, type=kind, dec_hook=from_json_value)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return None
 
 

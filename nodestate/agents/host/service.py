@@ -317,7 +317,7 @@ class HostAgent:
                         await self._hold.place()  # without it, all work would be lost
                     await self._agent.leave()
                     systemd.stopping(systemd.LEFT)
-        except (NodestateError, TimeoutError):
+        except NodestateError, TimeoutError:
             log.warning("no server was told; the node is down when its TTL is over")
         await self.catalog.flush()  # a full disk may have room by now
 

@@ -196,7 +196,7 @@ class TaskRunner:
                 return await command.exit_code(), output.decode(errors="replace")
         except TimeoutError:
             return None, "the script ran over its timeout"
-        except (NodestateError, OSError):  # its text may quote a secret of a variable
+        except NodestateError, OSError:  # its text may quote a secret of a variable
             return None, f'"{script.words[0]}" cannot be started'
 
     def close_templates(self) -> None:
@@ -398,7 +398,7 @@ class TaskRunner:
         if task_users(self._site.node.get("Attributes")):
             try:
                 self._owner = (await READERS.run(self._directory.lstat)).st_uid
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self._owner = None
 
     async def _read_secrets(self, spec: Task) -> None:

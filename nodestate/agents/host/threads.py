@@ -10,10 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import Final, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Final
 
 
 class Threads:
@@ -22,7 +19,7 @@ class Threads:
     def __init__(self, name: str, count_max: int) -> None:
         self._pool = ThreadPoolExecutor(count_max, name)
 
-    def run(
+    def run[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> asyncio.Future[T]:
         """Run `work` on a thread. If the future is cancelled, work that has begun still goes on."""
@@ -32,7 +29,7 @@ class Threads:
         loop = asyncio.get_running_loop()
         return loop.run_in_executor(self._pool, copy_context().run, call)
 
-    async def finish(
+    async def finish[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Run `work` on a thread, and wait for its end even if the caller is cancelled.

@@ -298,7 +298,7 @@ def _remove_entry(outer: int, name: str) -> bool:
 def _make_writable(outer: int, name: str) -> None:
     try:
         os.chmod(name, 0o700, dir_fd=outer, follow_symlinks=False)
-    except (ValueError, NotImplementedError):  # glibc before 2.32 cannot
+    except ValueError, NotImplementedError:  # glibc before 2.32 cannot
         descriptor = _open(outer, name, _DIRECTORY)
         with suppress(OSError):
             os.fchmod(descriptor, 0o700)

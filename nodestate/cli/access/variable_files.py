@@ -125,7 +125,7 @@ def _value(token: re.Match[str]) -> str:
     if token["text"]:
         try:
             return _ESCAPE.sub(_unescaped, token["text"][1:-1].encode()).decode()
-        except (KeyError, ValueError, OverflowError):
+        except KeyError, ValueError, OverflowError:
             raise _misfit(token, "a string in UTF-8, with known escapes") from None
     if token["heredoc"]:
         lines = [f"{line}\n" for line in token["lines"].split("\n")[:-1]]

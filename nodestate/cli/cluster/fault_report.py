@@ -52,7 +52,7 @@ def stub_names(session: Session) -> list[str]:
 
 
 def write_report(
-    session: Session, search: "Search", results: Sequence["Result"], untried: int
+    session: Session, search: Search, results: Sequence[Result], untried: int
 ) -> int:
     verdicts = Counter(one.verdict for one in results)
     # With -shutdown, a command that sends no write gets a finding, which shows its output.
@@ -91,7 +91,7 @@ def write_report(
     return EXIT_FAILED if verdicts["finding"] else EXIT_OK
 
 
-def _blocks(session: Session, results: Sequence["Result"]) -> Iterator[str]:
+def _blocks(session: Session, results: Sequence[Result]) -> Iterator[str]:
     """Yield the text of each reported run.
 
     Of several runs that did the same harm, only the first is described; the others are just named.
@@ -108,7 +108,7 @@ def _blocks(session: Session, results: Sequence["Result"]) -> Iterator[str]:
 
 
 def _lines(
-    session: Session, search: "Search", results: Sequence["Result"]
+    session: Session, search: Search, results: Sequence[Result]
 ) -> Iterator[str]:
     yield from _blocks(session, results)
     left: dict[str, list[str]] = {}
@@ -136,7 +136,7 @@ def _lines(
         yield from (f"  {text}" for text in gaps)
 
 
-def _details(session: Session, result: "Result") -> str:
+def _details(session: Session, result: Result) -> str:
     output = result.ran.output.splitlines()
     lines = [f"request {n}: {one}" for n, one in enumerate(result.requests, 1)]
     if not session.args.replay:
@@ -147,7 +147,7 @@ def _details(session: Session, result: "Result") -> str:
     return "\n".join(f"  {one}" for one in lines)
 
 
-def _replay_line(session: Session, result: "Result") -> str:
+def _replay_line(session: Session, result: Result) -> str:
     words = ["nodestate", "test", "-replay", result.trial.name]
     for flag in ("setup", "check", "nodes", "snapshot", "timeout", "meanwhile", "port"):
         if (value := getattr(session.args, flag)) is not None:
@@ -161,7 +161,7 @@ def _replay_line(session: Session, result: "Result") -> str:
     return shlex.join([*words, "--", *session.args.program])
 
 
-def _as_json(session: Session, result: "Result") -> dict[str, object]:
+def _as_json(session: Session, result: Result) -> dict[str, object]:
     return {
         "Fault": result.trial.fault,
         "Write": result.trial.write,
@@ -207,7 +207,7 @@ def _is_junit_stream(session: Session) -> bool:
 
 
 def _write_junit(
-    session: Session, results: Sequence["Result"], notes: Sequence[str] = ()
+    session: Session, results: Sequence[Result], notes: Sequence[str] = ()
 ) -> None:
     """Write the results to the file of `-junit`, if that flag is given.
 

@@ -251,7 +251,7 @@ def _faults(session: Session, named: Sequence[str]) -> list[str]:
     return [*dict.fromkeys(named)]
 
 
-def _replayed(session: Session) -> "Trial | None":
+def _replayed(session: Session) -> Trial | None:
     """Return the trial that `-replay` names, if any.
 
     The name of its fault may be invalid: `_faults` checks that afterwards.
@@ -294,8 +294,8 @@ def _orderly_end() -> Iterator[None]:
 
 
 def _play(
-    session: Session, search: "Search", trials: Sequence["Trial"]
-) -> Iterator["Result"]:
+    session: Session, search: Search, trials: Sequence[Trial]
+) -> Iterator[Result]:
     console, clock = session.console, SystemClock()
     began_s, count = clock.monotonic_s(), len(trials)
     whole_s, done_s = sum(map(search.estimate_s, trials)), 0.0

@@ -365,9 +365,7 @@ async def _newest(ask: Ask) -> list[RecordChange]:
 # Reading entries
 
 
-async def _pages(
-    ask: Ask, query: Query = NOW
-) -> AsyncGenerator[Read[HistoryPage], None]:
+async def _pages(ask: Ask, query: Query = NOW) -> AsyncGenerator[Read[HistoryPage]]:
     """Yield all pages of a query. A page may be empty if the server's search took long."""
     page = await ask(query=query).answer()
     yield page

@@ -119,7 +119,7 @@ def _import(session: Session, file: str) -> None:
     (console.error if args.json else console.output)(_next_steps(config, args.config))
 
 
-def _objections(report: "Report") -> str:
+def _objections(report: Report) -> str:
     found = ["something would be lost"] if report.losses else []
     if count := len(report.risks):
         verb = "is" if count == 1 else "are"
@@ -143,7 +143,7 @@ def _next_steps(config: ServerConfig, file: str) -> str:
     return "\n".join(lines)
 
 
-def _show(console: Console, report: "Report") -> None:
+def _show(console: Console, report: Report) -> None:
     console.output(f"A snapshot of {report.source} at index {report.snapshot_index}")
     console.heading("Comes along")
     counts = [[noun, str(count)] for noun, count in report.counts.items() if count]
@@ -166,7 +166,7 @@ def _show(console: Console, report: "Report") -> None:
     _show_findings(console, "Good to know", report.notes)
 
 
-def _show_findings(console: Console, title: str, findings: Sequence["Finding"]) -> None:
+def _show_findings(console: Console, title: str, findings: Sequence[Finding]) -> None:
     if findings:
         console.heading(title)
     for one in findings[:ROWS_MAX]:

@@ -61,7 +61,7 @@ def show_log(session: Session, cluster: LocalCluster, newest_count: int) -> int:
 def _follow(
     session: Session,
     logs: SideBySide,
-    printer: "_Printer",
+    printer: _Printer,
     is_running: Callable[[], bool],
 ) -> None:
     while is_running():
@@ -136,7 +136,7 @@ class _Printer:
         return self._line(cells, _command_cell(row, width), events)
 
     def _line(self, cells: Sequence[str], command: str, events: str) -> str:
-        start = _GAP.join(map(str.ljust, cells, self._widths))
+        start = _GAP.join(map(str.ljust, cells, self._widths, strict=False))
         line = _GAP.join([start, padded(command, self._command_width), events])
         return fitted(line.rstrip(), LINE_WIDTH)
 

@@ -3,7 +3,7 @@
 import os
 import shlex
 from pathlib import Path
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -174,7 +174,6 @@ async def _reconcile_summaries(_session: Session, client: Client) -> None:
 
 # `operator autopilot`
 
-S = TypeVar("S", bound=msgspec.Struct)
 
 CHANGED_MEANWHILE: Final = (
     "Configuration could not be atomically updated, please try again"
@@ -284,7 +283,7 @@ async def _health(session: Session, client: Client) -> int:
     return EXIT_OK if health.healthy else EXIT_FAILED
 
 
-def with_flags(settings: S, session: Session) -> S:
+def with_flags[S: msgspec.Struct](settings: S, session: Session) -> S:
     """Return the settings with the given flags applied."""
     given = {
         name: value

@@ -321,7 +321,7 @@ def _inspect(session: Session, file: str) -> None:
     console.output(columns(table_rows))
 
 
-def _description(found: "SnapshotFile") -> dict[str, object]:
+def _description(found: SnapshotFile) -> dict[str, object]:
     return {
         "ID": found.name,
         "Size": found.byte_count,
@@ -393,7 +393,7 @@ def _verify(session: Session, file: str) -> None:
         )
 
 
-def _verdict(unreadable: "list[Unreadable]") -> str:
+def _verdict(unreadable: list[Unreadable]) -> str:
     if not unreadable:
         return "The snapshot can be restored, and every variable opens."
     rows = [["Namespace", "Path", "Why it does not open"]]
@@ -424,7 +424,7 @@ def refuse_pipe(file: str) -> None:
         raise CommandError(f"Error reading {file}: {PIPE_READ_ONCE}")
 
 
-def _read(path: Path) -> "SnapshotFile":
+def _read(path: Path) -> SnapshotFile:
     from nodestate.cli.cluster.snapshot_files import read_snapshot_file  # noqa: PLC0415  other commands need no storage code
 
     with _reading(path):

@@ -87,7 +87,7 @@ def _create_certificate(session: Session) -> None:
     _write_pair(session, pair, f"{stem}.pem", f"{stem}-key.pem")
 
 
-def _subject(session: Session) -> tuple["Subject", str]:
+def _subject(session: Session) -> tuple[Subject, str]:
     """Return the certificate's subject and the stem of its file names."""
     from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
 
@@ -162,7 +162,7 @@ def read_file(name: str) -> bytes:
         raise CommandError(f"{name}: cannot be read: {error.strerror}") from error
 
 
-def _write_pair(session: Session, pair: "Pair", certificate: str, key: str) -> None:
+def _write_pair(session: Session, pair: Pair, certificate: str, key: str) -> None:
     """Write certificate and key, unless either file exists."""
     present = [name for name in (certificate, key) if Path(name).exists()]
     if present:

@@ -320,7 +320,7 @@ def _found_cluster(session: Session, directory: Path) -> list[Path]:
     return configs
 
 
-def _read_rehearsal(session: Session, snapshot: str) -> "Rehearsal":
+def _read_rehearsal(session: Session, snapshot: str) -> Rehearsal:
     # Imported late: help and completion do not need the server's storage.
     from nodestate.takeover.rehearsal import read_rehearsal  # noqa: PLC0415
 

@@ -52,7 +52,7 @@ def is_confirmed_missing(host: str) -> bool:
         # dnspython's own search would end at a name that has only other kinds of records.
         names = [name.from_text(host, domain) for domain in [*domains, name.root]]
         return all(_has_no_address(servers, one) for one in dict.fromkeys(names))
-    except (DNSException, ValueError):  # the latter for a wrong `nameserver` line
+    except DNSException, ValueError:  # the latter for a wrong `nameserver` line
         return False
 
 

@@ -88,7 +88,7 @@ class Notice(Record, frozen=True, kw_only=True):
         seconds = round((known.back_ns - known.down_ns) / NANOSECONDS)
         return replace(self, after_seconds=seconds)
 
-    def after(self, older: "Notice | None") -> Self:
+    def after(self, older: Notice | None) -> Self:
         """Merge an older notice of the same node into this one, so that no outage is hidden."""
         if older is None:
             return self

@@ -253,7 +253,7 @@ async def next_launch_text(session: Session, client: Client, job: Job) -> str:
     if job.launches and job.periodic is not None and job.periodic.time_zone == LOCAL:
         try:
             shown = await client.jobs.next_launch(job.id)
-        except (ResponseError, UnreachableError):  # Nomad has no such route
+        except ResponseError, UnreachableError:  # Nomad has no such route
             return "unknown (it is in the server's time zone)"
         at, reason = shown.next_launch, shown.reason
     return f"none ({reason})" if reason else launch_text(session, at)

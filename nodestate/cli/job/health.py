@@ -172,7 +172,7 @@ async def _checks_of(client: Client, allocation_id: str) -> list[CheckResult] | 
     try:
         async with asyncio.timeout(CHECKS_S_MAX):
             return [*(await client.tasks.checks(allocation_id)).values()]
-    except (NodestateError, TimeoutError):
+    except NodestateError, TimeoutError:
         return None
 
 

@@ -5,7 +5,7 @@ import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from nodestate.cli.flags import Flag, duration, free_text, one_of, repeated, switch
 from nodestate.cli.hints import advice
@@ -42,8 +42,6 @@ from nodestate.model.allocation import COMPLETE, FAILED, LOST, RUNNING
 from nodestate.model.job import DEFAULT_UPDATE, Job, JobType, TaskGroup, UpdateStrategy
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 from nodestate.wire.work import Allocation
-
-T = TypeVar("T")
 
 LOOK_EVERY_S: Final = 0.5
 REQUESTS_MAX: Final = 32
@@ -326,7 +324,7 @@ class _Restart:
                 "waits for its end",
             )
 
-    async def _patiently(
+    async def _patiently[T](
         self,
         ask: Callable[[], Awaitable[T]],
         may_repeat: Callable[[NodestateError], bool] = is_temporary,

@@ -154,14 +154,14 @@ def _check_escape(session: Session) -> None:
 
 
 async def _run(
-    session: Session, start: Callable[..., AsyncGenerator[ExecOutput, None]]
+    session: Session, start: Callable[..., AsyncGenerator[ExecOutput]]
 ) -> int:
     """Connect this terminal to the command that `start(stdin=, tty=)` runs."""
     args, console = session.args, session.console
     has_input = args.i is not False
     has_tty = has_input and console.is_interactive if args.t is None else args.t
     with error_prefix("Error running the command"), ExitStack() as stack:
-        stdin: bytes | AsyncGenerator[bytes | TerminalSize, None] = b""
+        stdin: bytes | AsyncGenerator[bytes | TerminalSize] = b""
         if has_input and has_tty and os.isatty(console.input_descriptor):
             leave = stack.enter_context(_raw(console.input_descriptor))
             escapes = Escapes(b"" if args.e == "none" else args.e.encode())
@@ -172,7 +172,7 @@ async def _run(
 
 
 async def _write(
-    session: Session, outputs: AsyncGenerator[ExecOutput, None], *, has_tty: bool
+    session: Session, outputs: AsyncGenerator[ExecOutput], *, has_tty: bool
 ) -> int:
     with (
         session.console.copying(is_exact=has_tty) as write,
@@ -217,7 +217,7 @@ def _raw(terminal: int) -> Iterator[Callable[[], None]]:
 
 async def _typed(
     terminal: int, escapes: Escapes, leave: Callable[[], None]
-) -> AsyncGenerator[bytes | TerminalSize, None]:
+) -> AsyncGenerator[bytes | TerminalSize]:
     """Yield the terminal's size, and then keys and new sizes as they come."""
     loop, resized = asyncio.get_running_loop(), asyncio.Event()
     loop.add_signal_handler(signal.SIGWINCH, resized.set)
@@ -236,7 +236,7 @@ async def _typed(
                 yield keys
 
 
-async def _piped(descriptor: int) -> AsyncGenerator[bytes | TerminalSize, None]:
+async def _piped(descriptor: int) -> AsyncGenerator[bytes | TerminalSize]:
     while True:
         await _is_readable(descriptor, asyncio.Event())
         if not (data := os.read(descriptor, READ_BYTES_MAX)):

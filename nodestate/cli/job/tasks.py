@@ -25,7 +25,7 @@ TAIL_BYTES_MIN: Final = 4 << 10
 TAIL_BYTES_MAX: Final = 16 << 20
 """How far from the end of a file the last lines are searched for."""
 
-Source = Callable[..., AsyncGenerator[bytes, None]]
+Source = Callable[..., AsyncGenerator[bytes]]
 """`Tasks.logs` or `Tasks.read_file`, with the allocation and the task or path already bound."""
 
 
@@ -163,7 +163,7 @@ async def _write(session: Session, source: Source) -> None:
 
 
 async def _copy(
-    session: Session, pieces: AsyncGenerator[bytes, None], *, to_errors: bool = False
+    session: Session, pieces: AsyncGenerator[bytes], *, to_errors: bool = False
 ) -> None:
     with session.console.copying(to_errors=to_errors) as write:
         async with aclosing(pieces):

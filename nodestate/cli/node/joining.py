@@ -121,7 +121,7 @@ def _token_in_files(args: argparse.Namespace) -> JoinText | None:
         if file and Path(str(file)).is_file():
             join = read_text(Path(str(file)), bytes_max=TOKEN_BYTES_MAX)
         return parse_join_text(str(join))
-    except (NodestateError, OSError, ValueError, RecursionError):
+    except NodestateError, OSError, ValueError, RecursionError:
         return None
 
 

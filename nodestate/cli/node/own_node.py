@@ -48,7 +48,7 @@ class _Card(msgspec.Struct, frozen=True):
 
 
 async def announce(
-    session: Session, node_id: str, links: Sequence["HttpLink"], opened: AsyncExitStack
+    session: Session, node_id: str, links: Sequence[HttpLink], opened: AsyncExitStack
 ) -> None:
     """Publish the agent's card, in its data directory and on a socket, until `opened` is closed.
 

@@ -493,7 +493,7 @@ async def _costs(client: Client, survey: _Survey, options: Options) -> list[str]
     try:
         async with asyncio.timeout(PREVIEW_WAIT_S):
             preview = await asking
-    except (NodestateError, TimeoutError):
+    except NodestateError, TimeoutError:
         unknown = "Who would notice is not known: the server gave no preview"
         return [unknown, _DATA_UNKNOWN]
     # A preview cannot treat the nodes that a resumed roll holds as eligible again, so the gaps in

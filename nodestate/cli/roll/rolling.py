@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -43,8 +43,6 @@ from nodestate.model.node import ELIGIBLE, INELIGIBLE, Hold, Node, NodeStatus
 from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.wire.nodes import DrainShown, DrainSpec, NodeStub
-
-T = TypeVar("T")
 
 LOOK_S: Final = 2.0
 """The longest wait of a blocking query. A timeout or another node's failure is noticed up to this
@@ -789,7 +787,7 @@ class Roll:
 
     # The servers, and the terminal
 
-    async def _ask(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _ask[T](self, ask: Callable[[], Awaitable[T]]) -> T:
         """Call `ask` until a server answers, retrying through an election or a restart.
 
         A check-and-set conflict is retried too. Any other error, or one that lasts for

@@ -221,7 +221,7 @@ def decode_csv(budget: Budget, text: str) -> Value:
         if not rows:
             raise UnsuitableError("the header line is missing")
         return List(dict(zip(rows[0], row, strict=True)) for row in rows[1:])
-    except (csv.Error, ValueError):
+    except csv.Error, ValueError:
         raise UnsuitableError("the text is no CSV with lines of equal length") from None
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from fractions import Fraction
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar, override
+from typing import Any, Final, NamedTuple, override
 
 from nodestate.languages.hcl.functions import Function, refusal
 from nodestate.languages.hcl.syntax import (
@@ -59,7 +59,6 @@ from nodestate.languages.hcl.values import (
 DEPTH_MAX: Final = 100
 """The deepest nesting of expressions, including the expressions of the locals that they use."""
 
-T = TypeVar("T")
 Names = Mapping[str, Value]
 """The values of the loop variables in scope, from enclosing `for`s and `dynamic` blocks."""
 
@@ -97,7 +96,7 @@ class Evaluator:
         self._pending: set[str] = set()
         self._depth = 0
 
-    def read(
+    def read[T](
         self,
         node: Node,
         names: Names,

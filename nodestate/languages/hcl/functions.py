@@ -118,7 +118,7 @@ def _any(value: Value) -> Value:
 def _real(run: Callable[[float, float], float], a: Fraction, b: Fraction) -> Fraction:
     try:
         return parse_number(repr(run(float(a), float(b))))
-    except (ArithmeticError, ValueError):
+    except ArithmeticError, ValueError:
         raise UnsuitableError("the result is no finite number") from None
 
 

@@ -94,7 +94,8 @@ class _NoLexer(Lexer):
 def _parser() -> Lark:
     try:
         grammar = files("hcl2").joinpath("hcl2.lark").read_text("utf-8")
-        return Lark(grammar.replace("new_line_or_comment?", "") + _CORRECTIONS,
+        return Lark(
+            grammar.replace("new_line_or_comment?", "") + _CORRECTIONS,
             parser="lalr",
             lexer=_NoLexer,
             start=["body", "expression"],

@@ -39,7 +39,7 @@ class Span(NamedTuple):
             "\n", 0, position
         )
 
-    def to(self, last: "Span") -> "Span":
+    def to(self, last: Span) -> Span:
         return Span(self.source, self.start, last.end)
 
 
@@ -209,7 +209,7 @@ class Block(NamedTuple):
     span: Span
     name: str
     labels: list[str]
-    body: "Body"
+    body: Body
 
 
 class Body(NamedTuple):

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, override
 
-from nodestate.languages.hcl.evaluator import Evaluator, Names, T
+from nodestate.languages.hcl.evaluator import Evaluator, Names
 from nodestate.languages.hcl.functions import FUNCTIONS, Function
 from nodestate.languages.hcl.grammar import parse_expression
 from nodestate.languages.hcl.syntax import HclError, Name, Source, Span, Step
@@ -68,7 +68,7 @@ class ConfigEvaluator(Evaluator):
     def texts(self, expression: str) -> list[str] | None:
         return self._result(expression, as_strings)
 
-    def _result(self, expression: str, conversion: Callable[[Value], T]) -> T | None:
+    def _result[T](self, expression: str, conversion: Callable[[Value], T]) -> T | None:
         try:
             self.budget.spend(_STEPS_OF_PARSING + len(expression))
             node = parse_expression(Source("config", expression))

@@ -10,14 +10,14 @@ import msgspec
 class Body(msgspec.Struct, frozen=True):
     """The items between braces."""
 
-    items: tuple["Item", ...]
+    items: tuple[Item, ...]
     depth: int
 
 
 class Array(msgspec.Struct, frozen=True):
     """The values between brackets."""
 
-    values: tuple["Value", ...]
+    values: tuple[Value, ...]
     depth: int
 
 

@@ -73,7 +73,7 @@ class Budget:
     """
 
     def __init__(
-        self, span: Span, outer: "Budget | None" = None, steps_max: int = 0
+        self, span: Span, outer: Budget | None = None, steps_max: int = 0
     ) -> None:
         self.span = span
         self._outer = outer or self
@@ -388,7 +388,7 @@ def convert(
     if kind == "tuple":
         if len(elements) != len(inner):
             raise UnsuitableError(f"a tuple of {len(inner)} elements is required")
-        return [*map(each, elements, inner)]
+        return [*map(each, elements, inner, strict=True)]
     if inner.kind not in PRIMITIVES and (kind == "set" or not is_exact):
         # Sorting or unifying walks through all nested values once more, at each level of nesting.
         budget.hidden.weigh(value)

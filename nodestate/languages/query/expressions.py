@@ -309,8 +309,7 @@ class _ExpressionBuilder(Transformer[Token, Expression]):
 @cache
 def _parser() -> Lark:
     """Build the parser on first use, to keep imports fast."""
-    return Lark(_GRAMMAR, parser="lalr", transformer=_ExpressionBuilder()
-    )
+    return Lark(_GRAMMAR, parser="lalr", transformer=_ExpressionBuilder())
 
 
 def prepare() -> None:

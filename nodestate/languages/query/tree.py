@@ -27,21 +27,21 @@ class FieldMatch(msgspec.Struct, frozen=True):
 class AllOf(msgspec.Struct, frozen=True):
     """Subexpressions joined by `and`."""
 
-    parts: tuple["Expression", ...]
+    parts: tuple[Expression, ...]
     depth: int
 
 
 class AnyOf(msgspec.Struct, frozen=True):
     """Subexpressions joined by `or`."""
 
-    parts: tuple["Expression", ...]
+    parts: tuple[Expression, ...]
     depth: int
 
 
 class Negated(msgspec.Struct, frozen=True):
     """A subexpression under `not`."""
 
-    part: "Expression"
+    part: Expression
     depth: int
 
 
@@ -54,7 +54,7 @@ class Each(msgspec.Struct, frozen=True):
 
     path: tuple[str, ...]
     names: tuple[str, ...]
-    part: "Expression"
+    part: Expression
     is_all: bool
     depth: int
 

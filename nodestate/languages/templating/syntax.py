@@ -1,7 +1,7 @@
 """Parse a template into a tree."""
 
 from collections.abc import Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from msgspec import Struct
 
@@ -44,11 +44,11 @@ class Reference(Struct, frozen=True):
     The start is the dot, a variable, a function or a pipeline in parentheses.
     """
 
-    start: "str | Pipeline"
+    start: str | Pipeline
     fields: tuple[str, ...]
 
 
-Operand: TypeAlias = Constant | Reference
+type Operand = Constant | Reference
 
 
 class Pipeline(Struct, frozen=True):
@@ -74,16 +74,16 @@ class Choice(Struct, frozen=True):
     """A conditional block: an `if` with a branch for each `else if`, or a `with`."""
 
     keyword: str
-    branches: tuple[tuple[Pipeline, "Body"], ...]
-    otherwise: "Body"
+    branches: tuple[tuple[Pipeline, Body], ...]
+    otherwise: Body
 
 
 class Range(Struct, frozen=True):
     """A `range` loop; `otherwise` is its `else` part."""
 
     pipeline: Pipeline
-    body: "Body"
-    otherwise: "Body"
+    body: Body
+    otherwise: Body
 
 
 class Jump(Struct, frozen=True):
@@ -100,7 +100,7 @@ class Inclusion(Struct, frozen=True):
     pipeline: Pipeline | None
 
 
-Body: TypeAlias = tuple[Text | Pipeline | Choice | Range | Jump | Inclusion, ...]
+type Body = tuple[Text | Pipeline | Choice | Range | Jump | Inclusion, ...]
 
 
 class Template(Struct, frozen=True):

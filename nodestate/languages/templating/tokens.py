@@ -151,7 +151,7 @@ def number_of(token: Token) -> int | float:
             number = float(text)
         else:
             number = int(text, 8 if digits.startswith("0") else 10)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     fits = -(1 << 63) <= number < 1 << 63 or isinstance(number, float)
     if not (text.isascii() and fits and math.isfinite(number)):

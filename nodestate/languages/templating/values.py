@@ -56,7 +56,7 @@ class Map(dict[bytes, Any]):
         type_name: str,
         pairs: Iterable[tuple[bytes, object]] = (),
         zero: object = None,
-        parent: "Record | None" = None,
+        parent: Record | None = None,
     ) -> None:
         super().__init__(pairs)
         self.type_name = type_name
@@ -72,7 +72,7 @@ class Record:
         type_name: str,
         fields: Mapping[str, Any],
         text: bytes | None = None,
-        parent: "Record | None" = None,
+        parent: Record | None = None,
     ) -> None:
         self.type_name = type_name
         self.fields = fields

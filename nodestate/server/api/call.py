@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hmac import compare_digest
-from typing import Any, Final, TypeVar, override
+from typing import Any, Final, override
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
@@ -99,8 +99,6 @@ AUTHORIZATION: Final = istr("Authorization")
 
 _NO_GATE: Final = nullcontext()
 _NO_BODY: Final = object()
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Permitted(msgspec.Struct, frozen=True, gc=False):
@@ -292,7 +290,9 @@ class HttpCall(Caller):
         """Say whether the request has a body that is more than white space."""
         return self.sent is not _NO_BODY
 
-    def decoded(self, kind: type[T], check: CountCheck | None = None) -> T:
+    def decoded[T: msgspec.Struct](
+        self, kind: type[T], check: CountCheck | None = None
+    ) -> T:
         """Return the body as `kind`, which is the type that the route declares."""
         if self.sent is _NO_BODY:
             raise RequestError(EMPTY_BODY)
@@ -300,7 +300,7 @@ class HttpCall(Caller):
             check(self.sent)
         return to_struct(self.sent, kind)
 
-    def optional_body(self, kind: type[T]) -> T:
+    def optional_body[T: msgspec.Struct](self, kind: type[T]) -> T:
         """Like `decoded`, but no body counts as `{}`."""
         return self.decoded(kind) if self.has_body() else kind()
 
@@ -678,7 +678,7 @@ def permits_at_once(call: HttpCall, need: Need) -> bool:
     """Return `True` if the permission holds without waiting; else `authorize` has to decide."""
     try:
         call.permit(need)
-    except (ProblemError, PermissionDeniedError):
+    except ProblemError, PermissionDeniedError:
         return False
     if need.is_exclusive or call.is_agents_change():
         return False

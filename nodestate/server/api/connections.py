@@ -198,7 +198,7 @@ class Connection(RequestHandler):
     )
 
     def __init__(
-        self, server: "ConnectionServer", connected_s: float, **settings: Any
+        self, server: ConnectionServer, connected_s: float, **settings: Any
     ) -> None:
         super().__init__(server, **settings)
         self._server = server

@@ -9,7 +9,7 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from operator import itemgetter
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -68,10 +68,7 @@ def short_rows_max(step_rows: int) -> int:
     return SHORT_STEPS_MAX * step_rows
 
 
-T = TypeVar("T")
-
-
-async def encode_parts(
+async def encode_parts[T](
     clock: Clock, records: Sequence[T], encode: Callable[[T], bytes]
 ) -> list[bytes]:
     """Return the JSON of each record, yielding to the event loop now and then."""
@@ -91,8 +88,6 @@ async def joined(parts: Sequence[bytes]) -> Body:
 
 Creation = tuple[int, str]
 """A record's create index and its id, which is the sort key of lists in order of creation."""
-
-R = TypeVar("R")
 
 
 class Selection(msgspec.Struct, frozen=True):
@@ -157,7 +152,7 @@ class SortedRows(msgspec.Struct, frozen=True):
     creations: list[Creation] | None = None
     is_by_namespace: bool = False
 
-    def copy(self) -> "SortedRows":
+    def copy(self) -> SortedRows:
         """Return a copy that later changes of the state do not affect."""
         return replace(
             self,
@@ -170,7 +165,7 @@ class SortedRows(msgspec.Struct, frozen=True):
 _NO_ROWS: Final = SortedRows(-1, {}, [])
 
 
-class Page(NamedTuple, Generic[T]):
+class Page[T](NamedTuple):
     """One page of a list: its records in order, and the first record of the next page, if any."""
 
     records: list[T]
@@ -243,7 +238,7 @@ class EncodedList(msgspec.Struct, frozen=True):
     body: Body
 
 
-class TableLists(Generic[R]):
+class TableLists[R]:
     """Builds the lists and pages of one view, and caches their encodings.
 
     A list is built from a copy of the table, so that the work can yield to the event loop.
@@ -441,7 +436,7 @@ class Lists:
         self._by_view: dict[View[Any], TableLists[Any]] = {}
         self.shared = SharedLists()
 
-    def __getitem__(self, view: View[R]) -> TableLists[R]:
+    def __getitem__[R](self, view: View[R]) -> TableLists[R]:
         lists = self._by_view.get(view)
         if lists is None:
             lists = self._by_view[view] = TableLists(view, self._clock)
@@ -456,16 +451,13 @@ class Lists:
 # Single records
 
 
-K = TypeVar("K", bound=Hashable)
-
-
 class _Kept(NamedTuple):
     record: object
     other: object
     body: Body
 
 
-class RecordCache(Generic[K]):
+class RecordCache[K: Hashable]:
     """Caches the JSON of single records, by key.
 
     An entry is valid while the records from which it was encoded are the same objects.

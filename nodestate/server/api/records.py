@@ -5,7 +5,7 @@ record that the caller may not read is answered as if it did not exist.
 """
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -27,8 +27,6 @@ from nodestate.server.calls.authorization import authorize_if
 from nodestate.server.calls.options import Query, ReadOptions
 from nodestate.watches.watch import record_key
 from nodestate.wire.problems import Problem, ProblemError
-
-R = TypeVar("R", Allocation, Evaluation, Deployment)
 
 
 async def permit_change(
@@ -61,13 +59,15 @@ NO_SHUTDOWN_DELAY: Final = flag(
 )
 
 
-def visible(call: HttpCall, record: R | None) -> R | None:
+def visible[R: (Allocation, Evaluation, Deployment)](
+    call: HttpCall, record: R | None
+) -> R | None:
     """Return the record if the caller may read jobs in its namespace, or else `None`."""
     is_seen = record is not None and call.may(READ_JOB, record.namespace)
     return record if is_seen else None
 
 
-async def read_record(
+async def read_record[R: (Allocation, Evaluation, Deployment)](
     call: HttpCall, options: ReadOptions, table: Table[str, R], id_: str, *others: str
 ) -> tuple[State, R | None, bytes]:
     """Return the state, the record if the caller may read it, and the headers.

@@ -69,7 +69,7 @@ class Body:
         self._gzipped: bytes | asyncio.Future[bytes] | None = None
 
     @classmethod
-    def precompressed(cls, plain: bytes) -> "Body":
+    def precompressed(cls, plain: bytes) -> Body:
         """Return a body that is gzipped at once and more tightly; call this on a thread."""
         body = cls(plain)
         body._gzipped = zlib.compress(plain, wbits=_GZIP_FRAME)
@@ -142,7 +142,7 @@ class EndlessReply(Reply):
     def __init__(
         self,
         headers: bytes,
-        pieces: AsyncGenerator[bytes, None],
+        pieces: AsyncGenerator[bytes],
         *,
         last_words: Callable[[], bytes],
         release: Callable[[], None],

@@ -3,16 +3,14 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
-from typing import Any, Generic, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from nodestate.server.api.replies import Body
 from nodestate.server.calls.caller import Caller
 
-T = TypeVar("T")
 
-
-class _Share(Generic[T]):
+class _Share[T]:
     """The lock and the result of one computation; it lives while any request runs or awaits it."""
 
     __slots__ = ("__weakref__", "lock", "result")
@@ -22,7 +20,7 @@ class _Share(Generic[T]):
         self.result: T | None = None
 
 
-class SharedWork(Generic[T]):
+class SharedWork[T]:
     """Gives concurrent requests with the same key the result of the first one's work."""
 
     def __init__(self) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, NamedTuple, Protocol, Self
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import Capability
@@ -12,8 +12,6 @@ from nodestate.server.api.shapes import encode
 from nodestate.server.calls.caller import Caller
 from nodestate.server.calls.changes import Changed, ChangeLogs
 from nodestate.server.calls.options import ALL_NAMESPACES
-
-R = TypeVar("R")
 
 IsSeen = Callable[[Any], bool]
 Sees = Callable[[Caller, str], IsSeen | None]
@@ -104,7 +102,7 @@ class Search(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class View(Generic[R]):
+class View[R]:
     """Describes how the API lists, streams and searches one table.
 
     `R` is the type of a row in the list, usually the table's record.

@@ -513,7 +513,7 @@ async def announce(
     question = StartTimers(keys, index)
     try:
         answer = await ask_leader(backend, question, deadline_s=TIMERS_S_MAX)
-    except (NoLeaderError, OutcomeUnknownError):
+    except NoLeaderError, OutcomeUnknownError:
         answer = None
     if not isinstance(answer, TimersAnswer):
         return dict.fromkeys(keys, shortest_ns)

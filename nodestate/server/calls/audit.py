@@ -309,7 +309,7 @@ class AuditLog:
         self._writing = loop.run_in_executor(self._thread, self._file.append, batch)
         self._writing.add_done_callback(self._end_write)
 
-    def _end_write(self, writing: "asyncio.Future[int]") -> None:
+    def _end_write(self, writing: asyncio.Future[int]) -> None:
         self._writing = None
         error = writing.exception()
         if error is not None:

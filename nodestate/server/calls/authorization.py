@@ -56,7 +56,7 @@ async def authorize(call: Caller, need: Need) -> None:
     """
     try:
         call.permit(need)
-    except (ProblemError, PermissionDeniedError):
+    except ProblemError, PermissionDeniedError:
         if not _may_be_known_elsewhere(call):
             raise
         # After its start, a server may lack every token until it has recovered its state.
@@ -83,7 +83,7 @@ async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
     """
     try:
         call.permit_if(check)
-    except (ProblemError, PermissionDeniedError):
+    except ProblemError, PermissionDeniedError:
         await _catch_up_for_refusal(call)
         call.permit_again()
         call.permit_if(check)
@@ -241,7 +241,7 @@ async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
             call.permit(NODE_WRITE)
         else:
             await authorize(call, NODE_WRITE)
-    except (ProblemError, PermissionDeniedError):
+    except ProblemError, PermissionDeniedError:
         return False
     return True
 
@@ -256,6 +256,6 @@ async def may_know_nodes(call: Caller) -> bool:
         return True
     try:
         await authorize(call, NODE_READ_OR_AGENT)
-    except (ProblemError, PermissionDeniedError):
+    except ProblemError, PermissionDeniedError:
         return False
     return True

@@ -8,7 +8,7 @@ accepted unchanged.
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -33,8 +33,6 @@ EVENT_CUT: Final = "Node event was cut"
 SERVICE_DROPPED: Final = "Service registration was dropped"
 NOTICE_INTERVAL_NS: Final = 3600 * NANOSECONDS
 """A node gets each of these events at most once in this time, since it keeps only ten events."""
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Limits(NamedTuple):
@@ -68,7 +66,9 @@ REPORT_LIMITS: Final = (
 """For an allocation's report: old task events are dropped before any task is dropped."""
 
 
-def cut_to_fit(record: T, steps: Sequence[Limits], names: Sequence[str] = ()) -> T:
+def cut_to_fit[T: msgspec.Struct](
+    record: T, steps: Sequence[Limits], names: Sequence[str] = ()
+) -> T:
     """Cut a record by each of `steps` in turn, until the record is within the size limits.
 
     `names` are the fields that have the shorter limit of names. If no step is enough, the

@@ -92,7 +92,7 @@ async def wait_until_linearizable(call: Caller, *, deadline_s: float) -> None:
     """Return when the replica shows every write acknowledged so far, else `NoLeaderError`."""
     try:
         await call.backend.view.wait_until_linearizable(deadline_s=deadline_s)
-    except (NoLeaderError, OutcomeUnknownError):
+    except NoLeaderError, OutcomeUnknownError:
         # A read has no outcome that could be unknown: it simply failed.
         raise why_behind(call.backend) from None
     call.check_acls_still_off()

@@ -7,7 +7,7 @@ is over. The next pass then tries the record, and releases it unless it raises a
 
 from collections.abc import Awaitable, Callable, KeysView, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar, override
+from typing import Any, Final, override
 
 from msgspec.structs import replace
 from structlog.typing import FilteringBoundLogger
@@ -21,8 +21,6 @@ from nodestate.model.node import Node
 from nodestate.model.node_id import hyphenated
 from nodestate.model.outcome import Trouble
 from nodestate.planning.guard import Guard, Subject
-
-T = TypeVar("T")
 
 SERVICE_FAILED: Final = "leader service failed"
 NO_PROGRESS: Final = "its writes fail, or have no effect"
@@ -196,7 +194,7 @@ class ServiceGuard(Guard):
 
     # Batches
 
-    async def each(
+    async def each[T](
         self,
         items: Sequence[T],
         subject_of: Callable[[T], Subject],
@@ -215,7 +213,7 @@ class ServiceGuard(Guard):
         blame_count = self.blame_count
         try:
             return await attempt(items)
-        except (NoLeaderError, OutcomeUnknownError):
+        except NoLeaderError, OutcomeUnknownError:
             raise
         except Exception as error:  # noqa: BLE001  whatever it is, the others must go on
             groups: dict[Subject, list[T]] = {}

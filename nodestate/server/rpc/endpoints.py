@@ -782,7 +782,7 @@ async def _update_patiently(
                 raise
             # Another call about the allocation has been written, so the agent's calls get on.
             until_s = clock.monotonic_s() + SERVICE_CALL_S_MAX
-        except (NoLeaderError, OutcomeUnknownError):
+        except NoLeaderError, OutcomeUnknownError:
             if call.backend.is_stopping or clock.monotonic_s() >= until_s:
                 raise NoLeaderError(NO_LEADER) from None
             await clock.sleep(LEADER_POLL_S)

@@ -1,7 +1,6 @@
 """Filters and paginates the lists that an agent requests for the users of its own HTTP port."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from nodestate.clock import Pace
 from nodestate.languages.query.filters import compile_filter
@@ -9,8 +8,6 @@ from nodestate.model.node import Node, Record
 from nodestate.model.service import ServiceInstance
 from nodestate.server.rpc.call import RpcCall
 from nodestate.wire.variables import VariableStub
-
-R = TypeVar("R", Node, ServiceInstance, VariableStub)
 
 
 class Paging(Record, frozen=True, kw_only=True):
@@ -26,7 +23,7 @@ class Paging(Record, frozen=True, kw_only=True):
         return not (self.filter or self.per_page or self.next_token)
 
 
-async def page_of(
+async def page_of[R: (Node, ServiceInstance, VariableStub)](
     call: RpcCall,
     sent: Paging,
     records: Sequence[R],

@@ -105,7 +105,7 @@ class Router:
 
     async def call_for_list(
         self, key: NodeKey, method: str, body: Message, list_key: str
-    ) -> AsyncGenerator[list[Any], None]:
+    ) -> AsyncGenerator[list[Any]]:
         stream, body = await self._open(key, body)
         with closing(stream):
             await stream.write(CALLS)

@@ -196,7 +196,7 @@ class RpcServer:
             index = fields.get("Index", 0)
             long = [key for key, one in fields.items() if isinstance(one, LongList)]
             pieces = encode_in_pieces(fields, *long) if long else (encode(reply),)
-        except (ConnectionError, BehindError):
+        except ConnectionError, BehindError:
             # Nomad's agents repeat a call that fails with this text. A `ConnectionError` is a
             # blocking call that was abandoned: see `RpcCall.is_gone`.
             problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, NO_LEADER)

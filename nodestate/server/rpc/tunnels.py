@@ -76,7 +76,7 @@ class Tunnels:
 
     # The asking server
 
-    async def open(self, key: NodeKey, peer_ids: Sequence[str]) -> "Tunnel | None":
+    async def open(self, key: NodeKey, peer_ids: Sequence[str]) -> Tunnel | None:
         """Return a tunnel through the first peer that reaches the node's agent, or else `None`.
 
         All peers are asked at once, so that a frozen peer delays nothing. Raises `TooBusyError` if

@@ -10,12 +10,10 @@ import itertools
 import os
 import random  # noqa: TID251  seeded
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from nodestate.errors import JournalError
 from nodestate.interfaces import DirectoryIdentity, DiskFile, FileStamp
-
-T = TypeVar("T")
 
 PAGE_BYTES: Final = 512
 MAPPED_VERSIONS_MAX: Final = 8
@@ -118,23 +116,23 @@ class MemoryDisk:
         await self._wait()
         self.sync_name(name)
 
-    def create_file(self, name: str, bytes_allocated: int) -> "MemoryFile":
+    def create_file(self, name: str, bytes_allocated: int) -> MemoryFile:
         self.check("create", name)
         self.take("create", name, bytes_allocated)
         self._contents[name] = _Content(bytearray(bytes_allocated))
         return self.open_file(name)
 
-    async def prepare_file(self, name: str, bytes_allocated: int) -> "MemoryFile":
+    async def prepare_file(self, name: str, bytes_allocated: int) -> MemoryFile:
         """Create a file after a delay; a crash during the delay leaves no file."""
         await self._wait()
         return self.create_file(name, bytes_allocated)
 
-    def open_file(self, name: str) -> "MemoryFile":
+    def open_file(self, name: str) -> MemoryFile:
         if name not in self._contents:
             raise JournalError(f"cannot open {name}: {os.strerror(errno.ENOENT)}")
         return MemoryFile(self, name, self._contents[name])
 
-    def map_file(self, name: str) -> "MappedMemoryFile":
+    def map_file(self, name: str) -> MappedMemoryFile:
         """Open a file as if it were mapped into memory: its writes are not synced."""
         return MappedMemoryFile(self, self._contents[name])
 
@@ -142,7 +140,7 @@ class MemoryDisk:
         """Return an id that changes with each power cut."""
         return self._boot_count.to_bytes(16, "big")
 
-    def stage_file(self, name: str) -> "StagedMemoryFile":
+    def stage_file(self, name: str) -> StagedMemoryFile:
         """Begin a file that gets its name only when it is finished."""
         return StagedMemoryFile(self, name)
 
@@ -150,7 +148,7 @@ class MemoryDisk:
         await self._wait()
         return self.open_file(name).read(offset, length)
 
-    async def compute(self, work: Callable[[], T]) -> T:
+    async def compute[T](self, work: Callable[[], T]) -> T:
         """Run `work` after a delay, as a real disk runs it on a thread."""
         await self._wait()
         return work()
@@ -243,7 +241,7 @@ class MemoryDisk:
 class MemoryFile:
     """One server's handle of a file; invalid after a kill or a crash."""
 
-    def __init__(self, disk: MemoryDisk, name: str, content: "_Content") -> None:
+    def __init__(self, disk: MemoryDisk, name: str, content: _Content) -> None:
         self._disk = disk
         self._name = name
         self._content = content
@@ -327,7 +325,7 @@ class MemoryFile:
 class MappedMemoryFile:
     """A memory-mapped file of one page; a power cut leaves its synced content or a recent write."""
 
-    def __init__(self, disk: MemoryDisk, content: "_Content") -> None:
+    def __init__(self, disk: MemoryDisk, content: _Content) -> None:
         self._disk = disk
         self._content = content
         self._power_cycle = disk.power_cycle

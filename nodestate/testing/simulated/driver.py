@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from unittest.mock import patch
 
 import aiohttp.connector
@@ -26,7 +26,6 @@ from nodestate.testing.simulated.loop import START_NS, SimulationError
 from nodestate.testing.simulated.sockets import HOST, SocketLoop
 from nodestate.testing.simulated.stand_ins import SeededIds
 
-T = TypeVar("T")
 Step = Callable[[], Awaitable[object]]
 
 _TASKS: Final[ContextVar[list[asyncio.Task[Any]]]] = ContextVar("tasks")
@@ -55,7 +54,7 @@ class Driver:
         self._thread_id = threading.get_ident()
         self._error: Exception | None = None
 
-    def run(self, awaitable: Awaitable[T]) -> T:
+    def run[T](self, awaitable: Awaitable[T]) -> T:
         """Run the simulation until the awaitable is done."""
         __tracebackhide__ = True
         if asyncio._get_running_loop() is not None or not self._is_own_thread():  # noqa: SLF001  the public one raises
@@ -148,7 +147,7 @@ class Driver:
     def _is_own_thread(self) -> bool:
         return threading.get_ident() == self._thread_id and not self._loop.is_closed()
 
-    def _on_own_thread(
+    def _on_own_thread[T](
         self, simulated: Callable[..., T], real: Callable[..., T]
     ) -> Callable[..., T]:
         # A module that is imported meanwhile may keep this wrapper, so it calls the
@@ -190,7 +189,7 @@ class _DrivenLoop:
         if self._life is None:
             self._driver.run(self._open())
 
-    def run(self, awaitable: Awaitable[T]) -> T:
+    def run[T](self, awaitable: Awaitable[T]) -> T:
         __tracebackhide__ = True
         with suppress(_Aborted):  # raised again below, where the awaitable is closed
             self.start()
@@ -217,11 +216,11 @@ class _DrivenLoop:
                 await self._closing()
 
 
-async def _awaited(awaitable: Awaitable[T]) -> T:
+async def _awaited[T](awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 
-async def _as_main(main: Coroutine[Any, Any, T]) -> T:
+async def _as_main[T](main: Coroutine[Any, Any, T]) -> T:
     """Await `main`, then cancel the tasks it left behind, as `asyncio.run` does."""
     tasks: list[asyncio.Task[Any]] = []
     _TASKS.set(tasks)

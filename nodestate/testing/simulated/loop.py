@@ -10,11 +10,9 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, Final, TypeVar, override
+from typing import Any, Final, override
 
 import msgspec
-
-T = TypeVar("T")
 
 START_NS: Final = 1_700_000_000_000_000_000
 CALLBACKS_MAX: Final = 2_000_000
@@ -22,7 +20,7 @@ CALLBACKS_MAX: Final = 2_000_000
 CLEANUPS_MAX: Final = 100
 """The maximum number of attempts to close a task, whose clean-up may await again each time."""
 
-_PROCESS: ContextVar["Process | None"] = ContextVar("process", default=None)
+_PROCESS: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
 class SimulationError(Exception):
@@ -52,7 +50,7 @@ class Process:
     process is killed, and `held_count` counts the callbacks that its pauses delayed.
     """
 
-    def __init__(self, loop: "VirtualTimeLoop", name: str) -> None:
+    def __init__(self, loop: VirtualTimeLoop, name: str) -> None:
         self.name = name
         self.context = Context()
         self.context.run(_PROCESS.set, self)
@@ -65,7 +63,7 @@ class Process:
         self._paused_at_s = 0.0
         self._parked: list[Handle] = []
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that belongs to this process."""
         context = self.context.copy()
         return self._loop.create_task(coroutine, context=context)
@@ -185,7 +183,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         return asyncio.Future(loop=self)
 
     @override
-    def create_task(  # type: ignore[override]  # coroutines alone
+    def create_task[T](  # type: ignore[override]  # coroutines alone
         self,
         coro: Coroutine[Any, Any, T],
         *,
@@ -241,7 +239,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         heapq.heappush(self._traps, (count, self._sequence, callback))
 
     @override
-    def run_until_complete(  # type: ignore[override]  # no futures
+    def run_until_complete[T](  # type: ignore[override]  # no futures
         self, main: Coroutine[Any, Any, T]
     ) -> T:
         """Run until `main` ends; then cancel all other tasks."""
@@ -344,7 +342,7 @@ def _close(task: asyncio.Task[Any]) -> None:
             coroutine.throw(_Closed())
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a new virtual-time loop."""
     loop = VirtualTimeLoop()  # type: ignore[abstract]  # nobody opens a socket here
     return loop.run_until_complete(main)

@@ -78,7 +78,7 @@ class SimulatedNetwork:
         self._hindrances: dict[Direction, list[Hindrance]] = {}
         self._dialling: list[asyncio.Future[None]] = []
 
-    def view(self, server_id: str, process: Process | None = None) -> "NetworkView":
+    def view(self, server_id: str, process: Process | None = None) -> NetworkView:
         """Return the network as one server process sees it."""
         context = None if process is None else process.context
         return NetworkView(self, server_id, context)
@@ -193,19 +193,19 @@ class SimulatedNetwork:
                 return True
         return False
 
-    def add_listener(self, port: int, listener: "_Listener") -> None:
+    def add_listener(self, port: int, listener: _Listener) -> None:
         assert port not in self._listeners, port
         self._listeners[port] = listener
         self._owners[port] = listener.owner
 
-    def remove_listener(self, port: int, listener: "_Listener") -> None:
+    def remove_listener(self, port: int, listener: _Listener) -> None:
         """Remove a listener, unless another has taken over its port."""
         if self._listeners.get(port) is listener:
             del self._listeners[port]
 
     async def connect(
         self,
-        view: "NetworkView",
+        view: NetworkView,
         port: int,
         handler: ConnectionHandler,
         deadline_s: float,
@@ -245,7 +245,7 @@ class SimulatedNetwork:
         finally:
             timer.cancel()
 
-    def forget(self, end: "_End") -> None:
+    def forget(self, end: _End) -> None:
         self._ends.pop(end, None)
 
 
@@ -266,7 +266,7 @@ class NetworkView:
 
     async def listen(
         self, host: str, port: int, accept: Callable[[], ConnectionHandler]
-    ) -> "_Listener":
+    ) -> _Listener:
         """Accept connections at `port`; the host is ignored."""
         del host
         listener = _Listener(self._network, self, port, accept)
@@ -307,7 +307,7 @@ class _End:
     The end's handler runs in `context`, and so in the simulated process that owns the end.
     """
 
-    far: "_End"
+    far: _End
 
     def __init__(
         self,

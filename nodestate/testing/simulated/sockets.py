@@ -34,7 +34,7 @@ class SocketLoop(VirtualTimeLoop):
     @override
     async def create_server(  # type: ignore[override]  # by host and port alone
         self, factory: Callable[[], asyncio.Protocol], host: str, port: int, **_: Any
-    ) -> "_Listening":
+    ) -> _Listening:
         listener = await self.view().listen(host, port, lambda: _Transport(factory()))
         return _Listening(port, lambda: self.network.remove_listener(port, listener))
 
@@ -69,7 +69,7 @@ class SocketLoop(VirtualTimeLoop):
             socket.EAI_NONAME, "there are no host names in virtual time"
         )
 
-    async def _dial(self, host: str, port: int) -> "_Transport":
+    async def _dial(self, host: str, port: int) -> _Transport:
         if host != HOST:
             raise OSError(errno.ENETUNREACH, f"there is no {host} in virtual time")
         transport = _Transport(asyncio.Protocol())

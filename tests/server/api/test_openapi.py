@@ -379,7 +379,7 @@ class Whole(Record, frozen=True, kw_only=True):
 
 
 class Nested(Record, frozen=True, kw_only=True):
-    parts: tuple["Nested", ...] | None = None
+    parts: tuple[Nested, ...] | None = None
 
 
 class AskedSent(Record, frozen=True, kw_only=True):

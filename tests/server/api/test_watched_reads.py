@@ -205,7 +205,7 @@ class World(work.Working):
             return
         try:
             command = self.random.choice([*about()])()
-        except (ValueError, KeyError, IndexError):
+        except ValueError, KeyError, IndexError:
             return  # there is nothing that it could be about
         self.apply(command)
 

@@ -170,7 +170,7 @@ class Machine:
             return checks == ["success"] and len(self.output(one)) > line_count
 
         until(lambda: pages() == [page] * len(KINDS))
-        until(lambda: all(map(goes_on, running, line_counts)))
+        until(lambda: all(map(goes_on, running, line_counts, strict=False)))
 
 
 def exit_codes(allocation):

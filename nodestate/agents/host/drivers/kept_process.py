@@ -64,7 +64,7 @@ _SUMMED: Final = re.compile(
 @asynccontextmanager
 async def running(
     directory: DataDirectory, key: TaskKey, launch: supervisor.Launch, confine: Confine
-) -> AsyncIterator["KeptProcess"]:
+) -> AsyncIterator[KeptProcess]:
     await WRITERS.finish(_make_files, directory.kept.joinpath(*key))
     process = KeptProcess(directory, key)
     async with process.attached():
@@ -129,7 +129,7 @@ class KeptProcess(Supervised):
                 if self._child is not None and self._child.poll() is None:
                     self._child.returncode = 0  # or `Popen` warns that it still runs
                 raise
-            except (LaunchError, OSError):
+            except LaunchError, OSError:
                 if "started" not in self._lines:
                     await self._remove_if_ended()
                 raise
@@ -228,7 +228,7 @@ class KeptProcess(Supervised):
         await self._until(lambda: "exited" in self._lines)
         try:
             code, at_ns = map(int, self._lines["exited"].split()[:2])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return Exit(-signal.SIGKILL)
         is_oom_killed = self._lines["exited"].split()[2:3] == ["1"]
         return Exit(code, is_oom_killed, at_ns if 0 < at_ns < 1 << 63 else 0)

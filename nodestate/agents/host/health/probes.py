@@ -141,7 +141,7 @@ async def _connect(host: str, port: int) -> socket.socket:
         raise ConnectionError(f"{dial}: connect: {reason}") from error
 
 
-async def _follow(probe: Probe, url: str, end_s: float) -> "_Answer":
+async def _follow(probe: Probe, url: str, end_s: float) -> _Answer:
     """Return the first answer that is no redirect. Each request has a new connection."""
     headers = CIMultiDict(probe.headers)
     for _ in range(REDIRECTS_MAX):

@@ -205,7 +205,7 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
     def spec(self, name: str) -> Task:
         return next(one for one in self.specs if one.name == name)
 
-    def with_task(self, name: str, **changes: Any) -> "AllocationRecord":
+    def with_task(self, name: str, **changes: Any) -> AllocationRecord:
         task = replace(self.tasks[name], **changes)
         return replace(self, tasks={**self.tasks, name: task})
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 import structlog
@@ -72,12 +72,11 @@ OWN_ALLOCATIONS_MAX: Final = 4_096
 _WITHDRAWN: Final = (WARNING, CRITICAL, STOPPING)
 _NOTHING: Final = FoundName()
 
-T = TypeVar("T")
 
 log = structlog.get_logger()
 
 
-class Known(NamedTuple, Generic[T]):
+class Known[T](NamedTuple):
     """The result of a read, with an index that rises when the result changes.
 
     The index is this node's own counter, and not an index of the servers.
@@ -211,7 +210,7 @@ class Catalog:
             async with asyncio.timeout(wait_s):
                 await self._changed.wait()
 
-    async def _until_known(self, read: Callable[[], T | None]) -> T:
+    async def _until_known[T](self, read: Callable[[], T | None]) -> T:
         end_s = self._clock.monotonic_s() + ANSWER_S_MAX
         while (known := read()) is None:
             if (left_s := end_s - self._clock.monotonic_s()) <= 0:

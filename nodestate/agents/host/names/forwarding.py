@@ -167,7 +167,7 @@ def _read_docker_resolvers(looping: Collection[str]) -> list[str]:
     """
     try:
         settings = json.loads(OF_DOCKER.read_text("utf-8-sig", errors="replace"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     listed = settings.get("dns") if isinstance(settings, dict) else None
     if not isinstance(listed, list):

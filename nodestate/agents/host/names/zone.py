@@ -75,7 +75,7 @@ def read_question(after_id: bytes) -> Question:
         # record at all.
         query = message.from_wire(b"\0\0" + after_id, question_only=True)
         (asked,) = query.question
-    except (DNSException, ValueError):
+    except DNSException, ValueError:
         return Question(rcode.FORMERR)
     kind, text = asked.rdtype, asked.name.to_text().lower()
     wire = (asked.name.to_wire() or b"") + struct.pack(">HH", kind, asked.rdclass)

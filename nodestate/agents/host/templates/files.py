@@ -91,7 +91,7 @@ class TaskFile:
         except OSError as error:
             reason = system_reason(error)
             raise TemplateFileError(f"cannot {verb} {self.name}: {reason}") from None
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise TemplateFileError(
                 f"cannot {verb} {self.name!a}: its name or owner is not valid on this node"
             ) from None

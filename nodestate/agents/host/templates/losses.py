@@ -7,11 +7,10 @@ waits: an instance that has really moved shows as a new instance.
 """
 
 from collections.abc import Hashable, Iterator, Mapping
-from typing import TypeAlias
 
 from nodestate.languages.templating import Dependency, Service, ServiceName
 
-Inputs: TypeAlias = Mapping[Dependency, object]
+type Inputs = Mapping[Dependency, object]
 """The values that one rendering has read."""
 
 

@@ -98,7 +98,7 @@ class TemplateReads:
 
     async def watch(
         self, token: str, namespace: str, dependency: Dependency
-    ) -> AsyncGenerator[object, None]:
+    ) -> AsyncGenerator[object]:
         """Watch a dependency; after each read, yield its value or a `NodestateError`."""
         assert token, "without one, the read would be made with the agent's own token"
         index, pause_s = 0, PAUSE_S

@@ -129,7 +129,7 @@ class _Record(msgspec.Struct, kw_only=True):
     neither these nor a checksum."""
     checksum: str = ""
 
-    def summed(self) -> "_Record":
+    def summed(self) -> _Record:
         content = msgspec.json.encode(replace(self, checksum=""))
         return replace(self, checksum=sha256(content).hexdigest())
 

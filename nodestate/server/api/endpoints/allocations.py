@@ -238,7 +238,7 @@ async def list_node_allocations(call: HttpCall) -> Reply:
         None if one.client_status in omitted else state.job_of(one)
         for one in allocations
     ]
-    bodies = map(call.backend.allocations.with_job, allocations, jobs)
+    bodies = map(call.backend.allocations.with_job, allocations, jobs, strict=True)
     entries = chain(
         (body.plain for body in bodies),
         map(encode_removal, listed.removed_ids or ()),
@@ -254,7 +254,7 @@ async def list_node_allocations(call: HttpCall) -> Reply:
     return Reply(200, headers, await list_body(call, parts))
 
 
-async def _in_pieces(entries: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
+async def _in_pieces(entries: Iterable[bytes]) -> AsyncGenerator[bytes]:
     for number, entry in enumerate(entries):
         yield (b"," if number else b"[") + entry
         await asyncio.sleep(0)

@@ -103,7 +103,7 @@ class Consumer:
         self._has_acls = call.has_acls
         self._acl_indexes = self._current_acl_indexes()
 
-    async def pieces(self) -> AsyncGenerator[bytes, None]:
+    async def pieces(self) -> AsyncGenerator[bytes]:
         """Yield batches of whole lines, until the client has gone or the server ends the stream."""
         connection = self._call.connection()
         keys = [*map(table_key, self._selection.tables())]
@@ -175,7 +175,7 @@ class Consumer:
         self._acl_indexes = indexes
         try:
             self._call.permit(self._selection.need())
-        except (ProblemError, PermissionDeniedError):
+        except ProblemError, PermissionDeniedError:
             return False
         return True
 

@@ -152,7 +152,7 @@ async def _tell_leader(
             answer = await ask_leader(
                 call.backend, HearExternal(keys), deadline_s=deadline_s
             )
-        except (NoLeaderError, OutcomeUnknownError):  # a retry is safe: no write
+        except NoLeaderError, OutcomeUnknownError:  # a retry is safe: no write
             answer = None
         if isinstance(answer, ExternalAnswer):
             return answer.down

@@ -6,7 +6,7 @@ in Nomad, answers about members have no index header, because no blocking query 
 
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -106,8 +106,6 @@ CHANGE_UNKNOWN: Final = (
     "outcome unknown: not done before the deadline, and it may still happen; "
     "list the peers to find out"
 )
-
-T = TypeVar("T")
 
 
 # Members
@@ -264,7 +262,7 @@ async def _tell_history(
     call.permit_again()
 
 
-async def _administer(call: HttpCall, change: Callable[[float], Awaitable[T]]) -> T:
+async def _administer[T](call: HttpCall, change: Callable[[float], Awaitable[T]]) -> T:
     """Run a membership change, retrying while there is no leader.
 
     `change` gets the remaining seconds. An unknown outcome is never retried.
@@ -411,7 +409,7 @@ async def _ask_health(call: HttpCall) -> LeaderReport:
     while True:
         try:
             return await ask_health(backend, call.remaining_s())
-        except (NoLeaderError, OutcomeUnknownError):
+        except NoLeaderError, OutcomeUnknownError:
             # This is a read, so it has no unknown outcome.
             if call.is_out_of_time():
                 raise NoLeaderError("no leader said how the servers do") from None

@@ -540,7 +540,7 @@ class Monitor:
         self._offset = 0
         self._beat_at_s = call.backend.clock.monotonic_s()
 
-    async def pieces(self) -> AsyncGenerator[bytes, None]:
+    async def pieces(self) -> AsyncGenerator[bytes]:
         """Yield the log's output, until the client has gone or the server ends the stream."""
         backend, connection = self._call.backend, self._call.connection()
         # Any watch key will do: the waiter needs to wake early only when the connection is lost,
@@ -578,7 +578,7 @@ class Monitor:
     def _is_permitted(self) -> bool:
         try:
             self._call.permit_again()
-        except (ProblemError, PermissionDeniedError):
+        except ProblemError, PermissionDeniedError:
             return False
         return True
 

@@ -11,15 +11,13 @@ left, so overdue work counts in the same way.
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 NEWEST_FIRST_S: Final = 2.0
 """For how long the newest work goes first, after a caller has left a queue that is too long."""
 
-T = TypeVar("T", bound=Hashable)
 
-
-class _OfClient(OrderedDict[T, int]):
+class _OfClient[T: Hashable](OrderedDict[T, int]):
     """One client's waiting work, the oldest first.
 
     Each piece of work maps to the value that `FairQueue._taken_count` had when the work arrived.
@@ -30,7 +28,7 @@ class _OfClient(OrderedDict[T, int]):
     patient client's work stays in order while another client keeps giving up."""
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T: Hashable]:
     """A queue of work in which clients take turns (round robin).
 
     A client's oldest work goes first, or its newest while the queue is too long for that client.

@@ -5,7 +5,7 @@ import signal
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from nodestate.agents.host.drivers.docker.commands import ContainerCommand, executing
 from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
@@ -32,8 +32,6 @@ DAEMON_LABEL: Final = "nodestate.daemon_start"
 _CUT_SHORT: Final = (
     "Docker was restarted and may have stopped the task; exit code 0 does not count"
 )
-
-T = TypeVar("T")
 
 
 class Container:
@@ -269,7 +267,7 @@ class Container:
             await asyncio.wait([exiting], timeout=RETRY_S)
 
 
-async def answered(call: Callable[[], Awaitable[T]], clock: Clock) -> T:
+async def answered[T](call: Callable[[], Awaitable[T]], clock: Clock) -> T:
     """Repeat a call until Docker answers or refuses it; do not repeat it while being cancelled."""
     while True:
         try:

@@ -302,7 +302,7 @@ class Docker:
                 async with self._unchanging(start, inside):
                     await READERS.run(_refuse_links, inside, allocation)
                     await self._start_once(id_)
-            except (EngineError, LaunchError):
+            except EngineError, LaunchError:
                 await self._try_to_remove(id_)
                 raise
         return id_
@@ -504,7 +504,7 @@ def _refuse_links(paths: Sequence[Path], allocation: Path) -> None:
                 mode = (allocation / step).lstat().st_mode
             except FileNotFoundError:
                 break  # Docker creates it, or refuses
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 raise LaunchError(f'"{step}" cannot be checked for links') from None
             if stat.S_ISLNK(mode):
                 raise LaunchError(f'"{step}" is a symbolic link, and is not mounted')

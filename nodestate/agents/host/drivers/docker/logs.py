@@ -118,7 +118,7 @@ def _opened_log(tree: Tree, logs: int, name: str) -> Iterator[int]:
     with ExitStack() as opened:
         try:
             file = opened.enter_context(tree.opened((*LOGS, name), _WRITING))
-        except (UnsafeEntryError, PermissionError):  # a task has put it there
+        except UnsafeEntryError, PermissionError:  # a task has put it there
             os.unlink(name, dir_fd=logs)
             file = opened.enter_context(tree.opened((*LOGS, name), _WRITING))
         os.fchmod(file, 0o644)

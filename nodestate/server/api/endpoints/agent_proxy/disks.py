@@ -76,7 +76,7 @@ async def _ask_old_node(
         page = msgspec.convert(reply, DiskPage)
     except (RpcError, msgspec.ValidationError) as error:
         return fault(str(error))
-    except (NodestateError, ConnectionError, TimeoutError):
+    except NodestateError, ConnectionError, TimeoutError:
         # Work that was lost with its node has been down for long enough.
         is_lost = node.is_silent and old.client_status in (LOST, UNKNOWN)
         return fault("the node does not answer", may_pass=bool(number) or not is_lost)

@@ -146,7 +146,7 @@ async def _agents(call: HttpCall, key: NodeKey) -> AsyncIterator[AgentCalls]:
     except MessageTooLargeError as error:
         text = f"the answer of the node's agent is too large: {error}"
         raise ProblemError(Problem(502, text, outcome=OUTCOME_IS_UNKNOWN)) from None
-    except (ConnectionError, FrameError, TimeoutError):
+    except ConnectionError, FrameError, TimeoutError:
         raise ProblemError(NO_ANSWER) from None
 
 
@@ -197,7 +197,7 @@ async def _stream(
 
 async def _payloads(
     call: HttpCall, stream: AgentStream | MergedLogs, payload: bytes | None
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield `payload` and then the stream's payloads, for as long as the caller may read them.
 
     A quiet agent sends empty payloads, so the permission is checked even if there is no output.
@@ -209,7 +209,7 @@ async def _payloads(
                 _cut_off(call)
             yield payload
             payload = await stream.receive_payload()
-    except (ConnectionError, NodestateError):
+    except ConnectionError, NodestateError:
         _cut_off(call)
 
 
@@ -559,8 +559,8 @@ async def _list_files(call: HttpCall, allocation: Allocation, path: str) -> Repl
 
 
 async def _joined(
-    call: HttpCall, first: list[Any], parts: AsyncGenerator[list[Any], None]
-) -> AsyncGenerator[bytes, None]:
+    call: HttpCall, first: list[Any], parts: AsyncGenerator[list[Any]]
+) -> AsyncGenerator[bytes]:
     """Yield `b""`, and then, piece by piece, one JSON list of the items in `first` and `parts`."""
     try:
         yield b""
@@ -572,7 +572,7 @@ async def _joined(
                 break
             yield b"," + msgspec.json.encode(part)[1:-1]
         yield b"]"
-    except (ConnectionError, NodestateError, TimeoutError):
+    except ConnectionError, NodestateError, TimeoutError:
         _cut_off(call)
     finally:
         await parts.aclose()

@@ -23,7 +23,7 @@ waits with one piece and reads no more, which slows its agent down."""
 HEARTBEAT: Final = b"{}\n"
 BROKEN: Final = "the stream to the node's agent broke"
 
-Log = AsyncGenerator[bytes, None]
+Log = AsyncGenerator[bytes]
 
 
 class MergedLogs:
@@ -70,7 +70,7 @@ class MergedLogs:
                 async for data in log:
                     if data:
                         await self._put(id_, Data=data)
-        except (ConnectionError, FrameError):
+        except ConnectionError, FrameError:
             await self._put(id_, Error=BROKEN)
         except NodestateError as error:
             await self._put(id_, Error=problem_of(error).text)

@@ -67,10 +67,10 @@ class SimulatedAgents:
 
     def call_for_list(
         self, _key: NodeKey, _method: str, _body: dict[str, Any], _list_key: str, /
-    ) -> AsyncGenerator[list[Any], None]:
+    ) -> AsyncGenerator[list[Any]]:
         raise RpcError(REFUSAL, 404)
 
-    async def open(self, _key: NodeKey, method: str, body: dict[str, Any], /) -> "_Log":
+    async def open(self, _key: NodeKey, method: str, body: dict[str, Any], /) -> _Log:
         if method != "FileSystem.Logs":
             raise RpcError(REFUSAL, 404)
         failure = self._failure(body["AllocID"], body["Task"])

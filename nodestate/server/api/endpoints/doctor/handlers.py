@@ -135,7 +135,7 @@ async def _is_permitted(call: HttpCall, need: Need, *, may_wait: bool = True) ->
                 await authorize(call, need)
         else:
             call.permit(need)
-    except (ProblemError, PermissionDeniedError, NoLeaderError, TimeoutError):
+    except ProblemError, PermissionDeniedError, NoLeaderError, TimeoutError:
         return False
     return True
 

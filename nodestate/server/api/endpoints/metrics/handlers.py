@@ -105,7 +105,7 @@ async def _health_gauges(call: HttpCall) -> list[GaugeTable]:
         return []
     try:
         health = await ask_health(call.backend, PEER_METRICS_S_MAX)
-    except (NoLeaderError, OutcomeUnknownError):
+    except NoLeaderError, OutcomeUnknownError:
         return []
     return [GaugeTable([AUTOPILOT_HEALTHY], [{}], [[int(health.is_healthy)]])]
 
@@ -144,7 +144,7 @@ async def metrics_of(backend: HttpBackend, server_id: str) -> MetricsSummary | N
             server_id, deadline_s=PEER_METRICS_S_MAX
         )
         return msgspec.json.decode(encoded, type=MetricsSummary)
-    except (NoLeaderError, OutcomeUnknownError, msgspec.DecodeError):
+    except NoLeaderError, OutcomeUnknownError, msgspec.DecodeError:
         return None
 
 

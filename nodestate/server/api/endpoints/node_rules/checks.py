@@ -4,7 +4,7 @@ import difflib
 import re
 from collections.abc import Iterator
 from heapq import nsmallest
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -58,8 +58,6 @@ _NODE_KEYS: Final = {
 _MAPS: Final = {"meta": "Meta", "attr": "Attributes", "attributes": "Attributes"}
 _META_KEYS: Final = frozenset({"condition", "message", "node_id", "node_name", "rule"})
 
-T = TypeVar("T", bound=msgspec.Struct)
-
 
 def is_rule_name(text: str) -> bool:
     return _NAME.fullmatch(text) is not None
@@ -106,7 +104,7 @@ def parse_overall_budget(call: HttpCall) -> Budget:
     return _checked_budget(budget, "")
 
 
-def _decoded(call: HttpCall, kind: type[T]) -> T:
+def _decoded[T: msgspec.Struct](call: HttpCall, kind: type[T]) -> T:
     if call.sent is None:  # `null` would reset a budget
         raise RequestError("the request body must be a JSON object")
     return call.decoded(kind)
