@@ -13,6 +13,7 @@ import msgspec
 
 from nodestate.errors import RequestError
 from nodestate.languages.hcl.tree import Array, Body, Item, Value
+lazy from nodestate.languages.hcl.parser import parse_rules_text
 
 Capability = NewType("Capability", str)
 
@@ -233,8 +234,6 @@ def parse_policy(rules: str, *, is_new: bool = False) -> Policy:
     """
     if rules == "":
         return NO_RULES
-    from nodestate.languages.hcl.parser import parse_rules_text  # noqa: PLC0415  a large parser
-
     try:
         body = parse_rules_text(rules)
     except RequestError as error:

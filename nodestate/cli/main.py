@@ -32,6 +32,7 @@ from nodestate.cli.terminal import Console, open_streams, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.system import systemd
 from nodestate.system.resolving import ResolvingLoop
+lazy from nodestate.cli import overview
 
 __all__ = ["main"]
 
@@ -283,8 +284,6 @@ def _words_of_command(arguments: Sequence[str]) -> list[str]:
 
 
 def _without_command(arguments: Sequence[str], console: Console) -> int:
-    from nodestate.cli import overview  # noqa: PLC0415  # no command needs it
-
     words = _words_of_command(arguments)
     flags = {word.lstrip("-") for word in arguments if word.startswith("-")}
     if not words and flags & {"v", "version"}:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -35,10 +35,8 @@ from nodestate.model.text import (
     parse_duration_ns,
     quoted,
 )
-
-if TYPE_CHECKING:
-    from nodestate.client import Client, Query
-
+lazy from nodestate.client import DEFAULT_ADDRESS, Client, Query, Retries, environment
+lazy from nodestate.languages.templating import answers
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -156,13 +154,11 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
         Each server is tried once, so that an interactive user sees errors quickly.
         """
-        from nodestate import client  # noqa: PLC0415  large, and not every command asks
-
         with error_prefix("Error initializing client"):
             is_https = "https://" in self.setting("address", "ADDR").lower()
-            return client.Client.from_environment(
+            return Client.from_environment(
                 self._variables(),
-                retries=client.Retries(
+                retries=Retries(
                     rounds=1,
                     rate_limit_wait_s=getattr(self.args, "rate_limit_wait_s", 0.0),
                 ),
@@ -189,8 +185,6 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
         The time of `-at` is printed in UTC, so that the user sees how it was understood.
         """
-        from nodestate.client import Query  # noqa: PLC0415  as above
-
         moment = moment_flag(self, "at")
         if moment is not None and getattr(self.args, "watch", False):
             raise self.refuse(
@@ -233,8 +227,6 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 
         This also sets `args.json`, so that the command treats a template like `-json`.
         """
-        from nodestate.languages.templating import answers  # noqa: PLC0415  few commands need it
-
         if self.args.json:
             raise CommandError("Both json and template formatting are not allowed")
         with error_prefix(_FORMATTING):
@@ -242,16 +234,12 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         self.args.json = True
 
     def _render(self, body: bytes, shape: str) -> None:
-        from nodestate.languages.templating import answers  # noqa: PLC0415  as above
-
         doing = _FORMATTING if self.only_reads else f"{_FORMATTING} after the write"
         with error_prefix(doing):
             text = answers.render_answer(self.args.template, body, shape)
         self.console.exactly(text, end="\n")
 
     def tls(self) -> ssl.SSLContext:
-        from nodestate.client import environment  # noqa: PLC0415  as in `client`
-
         ca_der = getattr(self.args, "ca_der", None)
         return environment.tls_context(self._variables(), ca_der)
 
@@ -515,8 +503,6 @@ def _place(parameter: inspect.Parameter) -> str:
 
 def connection_flags() -> list[Flag]:
     """Return the flags of every command that talks to a server."""
-    from nodestate.client import DEFAULT_ADDRESS  # noqa: PLC0415  as above
-
     return under(
         "which server is asked, and how",
         Flag(

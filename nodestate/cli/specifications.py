@@ -17,6 +17,7 @@ from nodestate.languages.hcl.tree import Array, Body, Item, Other
 from nodestate.model.decoding import Keys, keys_of, respelled
 from nodestate.model.fields import fields_of, types_in
 from nodestate.model.text import excerpt, parse_duration_ns
+lazy from nodestate.languages.hcl.parser import TEXT_BYTES_MAX, parse_rules_text
 
 Sent = dict[str, Any]
 
@@ -35,8 +36,6 @@ def read_specification[T](
     from_hcl: Callable[[Body], T],
 ) -> T:
     """Read a record from a file in JSON or HCL; the path `-` is standard input."""
-    from nodestate.languages.hcl.parser import TEXT_BYTES_MAX, parse_rules_text  # noqa: PLC0415  slow to import
-
     with error_prefix("Failed to read file"):
         text = session.read_text(path, bytes_max=TEXT_BYTES_MAX)
     try:

@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+lazy import pyrage
+
 from nodestate.errors import TextError
 from nodestate.formats.texts import read_text
 
@@ -17,8 +19,6 @@ _PRIVATE_KEY: Final = re.compile(rf"^\s*({PRIVATE_PREFIX}\S*)", re.MULTILINE)
 
 
 def is_public_key(text: str) -> bool:
-    import pyrage  # noqa: PLC0415  see above
-
     try:
         pyrage.x25519.Recipient.from_str(text)
     except pyrage.RecipientError, UnicodeError:
@@ -28,8 +28,6 @@ def is_public_key(text: str) -> bool:
 
 def new_key_pair() -> tuple[str, bytes]:
     """Return a new public key, and the content of its private key file in `age-keygen`'s format."""
-    import pyrage  # noqa: PLC0415  see above
-
     private = pyrage.x25519.Identity.generate()
     public = str(private.to_public())
     return public, f"# public key: {public}\n{private}\n".encode()
@@ -40,8 +38,6 @@ def seal(content: bytes, public_keys: Iterable[str]) -> bytes:
 
     The text begins with a line break, so that `sed` can find it in a binary file.
     """
-    import pyrage  # noqa: PLC0415  see above
-
     recipients = [pyrage.x25519.Recipient.from_str(one) for one in public_keys]
     sealed: bytes = pyrage.encrypt(content, recipients, armored=True)
     return b"\n" + sealed
@@ -49,8 +45,6 @@ def seal(content: bytes, public_keys: Iterable[str]) -> bytes:
 
 def unseal(sealed: bytes, identity: Path) -> bytes:
     """Decrypt with a private key from the `age-keygen` file `identity`, or raise `TextError`."""
-    import pyrage  # noqa: PLC0415  see above
-
     if PRIVATE_PREFIX in str(identity).upper():
         raise TextError("give the name of the private key's file, not the key itself")
     words = _PRIVATE_KEY.findall(read_text(identity))

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+lazy import webencodings
 
 from nodestate.errors import TextError
 
@@ -74,8 +75,6 @@ def decode_text(
 
 def text_of(content: bytes, remedy: str = "save it as UTF-8") -> str:
     """Return a file's text without its byte-order mark, or raise a `TextError` with `remedy`."""
-    import webencodings  # noqa: PLC0415  the client library reads no such file
-
     text: str
     try:
         text, _ = webencodings.decode(content, "utf-8", errors="strict")

@@ -42,6 +42,7 @@ from nodestate.inventory.tables import read_guessed, read_table
 from nodestate.model.decoding import value_at
 from nodestate.model.text import quoted
 from nodestate.wire.external_nodes import is_address
+lazy from nodestate.inventory.workbooks import Workbook
 
 _ZIP: Final = b"PK\x03\x04"
 _OLD_OFFICE: Final = b"\xd0\xcf\x11\xe0"
@@ -227,8 +228,6 @@ def _follows_ip(lines: list[str]) -> bool:
 def _rows_of_workbook(
     content: bytes, chosen: Chosen, sheet: str, told: MachineList
 ) -> list[Row]:
-    from nodestate.inventory.workbooks import Workbook  # noqa: PLC0415  slow to import
-
     book = Workbook(content)
     if sheet:
         if sheet not in book.titles:

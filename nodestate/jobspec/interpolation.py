@@ -8,10 +8,9 @@ filled in is never searched for references again.
 import re
 from collections.abc import Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from nodestate.languages.hcl.task_config import ConfigEvaluator
+lazy from nodestate.languages.hcl.task_config import ConfigEvaluator
 
 FILLED_CHARACTERS_MAX: Final = 8 << 20
 """A `Filler` stops once it has filled in this many characters, which is more than a process can be
@@ -80,8 +79,6 @@ class _Config:
     @cached_property
     def _evaluator(self) -> ConfigEvaluator:
         # The grammar takes 0.2 s to load, and most configs have only names.
-        from nodestate.languages.hcl.task_config import ConfigEvaluator  # noqa: PLC0415
-
         return ConfigEvaluator(self._variables, self._environment)
 
     def filled(self, value: object, depth: int) -> object:

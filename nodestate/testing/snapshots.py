@@ -3,13 +3,11 @@
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from nodestate.errors import SnapshotError
 from nodestate.local.processes import ServerFiles, Setting, lay_out
-
-if TYPE_CHECKING:
-    from nodestate.takeover.rehearsal import Rehearsal
+lazy from nodestate.takeover import rehearsal as rehearsals
+lazy from nodestate.takeover.rehearsal import Rehearsal
 
 Snapshot = str | os.PathLike[str] | None
 
@@ -30,9 +28,6 @@ def lay_out_from(
         # Without the setting, a test that restores a backup with tokens would be locked out.
         settings = {"acl_enabled": False, **settings}
         return lay_out(directory, count=count, settings=settings, ports=ports), None
-    # Imported late: it brings in the server's code, which other tests do not need.
-    from nodestate.takeover import rehearsal as rehearsals  # noqa: PLC0415  see above
-
     has_acls = bool(settings["acl_enabled"]) if "acl_enabled" in settings else None
     try:
         rehearsal = rehearsals.read_rehearsal(Path(snapshot), has_acls=has_acls)

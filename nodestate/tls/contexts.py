@@ -28,6 +28,7 @@ from nodestate.errors import ConfigError, PeerRefusedError
 from nodestate.formats.secret import parse_cluster_keys
 from nodestate.formats.texts import PIPE_READ_ONCE
 from nodestate.system.portable import readable_file
+lazy from nodestate.tls import certificates
 
 PEM_BYTES_MAX: Final = 1 << 20
 _NAMES_SHOWN: Final = 3
@@ -97,8 +98,6 @@ def http_authority(settings: ServerConfig) -> str:
     """Return the root CA of the HTTPS certificate as PEM, or "" if no configured file has it."""
     if not settings.has_http_tls:
         return ""
-    from nodestate.tls import certificates  # noqa: PLC0415  large, and needed only with TLS
-
     names = ("http_tls_cert", "http_tls_client_ca", "peer_tls_ca", "rpc_tls_ca")
     try:
         own, *others = (_read_file(settings, n) for n in names if getattr(settings, n))
@@ -158,8 +157,6 @@ def certificate_expires_at_s(settings: ServerConfig, setting: str) -> float:
     """Return when the certificate that `setting` names expires, in Unix time; 0 if it is unset."""
     if not getattr(settings, setting):
         return 0.0
-    from nodestate.tls import certificates  # noqa: PLC0415  large, and needed only with TLS
-
     try:
         return certificates.expires_at_s(_read_file(settings, setting))
     except ValueError as error:
@@ -174,7 +171,6 @@ def authorities_expire_at_s(settings: ServerConfig) -> float:
     own = ["http_tls_cert", "peer_tls_cert", "rpc_tls_cert"]
     if not any(getattr(settings, setting) for setting in own):
         return 0.0
-    from nodestate.tls import certificates  # noqa: PLC0415  as above
 
     def read(names: Sequence[str]) -> list[bytes]:
         return [_read_file(settings, one) for one in names if getattr(settings, one)]
@@ -204,8 +200,6 @@ def warnings_about_names(config: ServerConfig) -> list[str]:
 
 
 def _lack_of_name(config: ServerConfig, setting: str, host: str, who: str) -> str:
-    from nodestate.tls import certificates  # noqa: PLC0415  as above
-
     try:
         subject = certificates.subject_of(_read_file(config, setting))
         is_fitting = subject.fits(host)
@@ -258,8 +252,6 @@ def _peer_contexts(config: ServerConfig) -> PeerContexts:
 
 def _load_derived(contexts: PeerContexts, config: ServerConfig) -> None:
     """Load a certificate that the first cluster key's CA issues, and trust the CAs of all keys."""
-    from nodestate.tls import certificates  # noqa: PLC0415  as above
-
     authorities = [certificates.derived_authority(key) for key in _cluster_keys(config)]
     own = authorities[0].issue_to_peer(config.name, config.region)
     trusted = b"".join(authority.pair.certificate_pem for authority in authorities)

@@ -37,6 +37,7 @@ from nodestate.config.sources import (
 from nodestate.errors import ConfigError
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.system import systemd
+lazy from nodestate.tls import contexts
 
 DEV_PORT_DEFAULT = 4646
 GROUPS = {
@@ -133,8 +134,6 @@ def _check(session: Session, config: ServerConfig, path: Path | None = None) -> 
 
     Keys and certificates are validated too. No file is written, and no connection is made.
     """
-    from nodestate.tls import contexts  # noqa: PLC0415  large, and only needed here
-
     check_access(config, path)
     if config.has_peer_tls:
         contexts.PeerTls(config)

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from xml.etree.ElementTree import Element, SubElement, tostring
 
 from nodestate.cli.named_files import is_stream
@@ -24,9 +24,7 @@ from nodestate.cli.terminal import counted
 from nodestate.errors import system_reason
 from nodestate.formats.texts import is_pipe
 from nodestate.model.encoding import encode_json
-
-if TYPE_CHECKING:
-    from nodestate.testing.search import Result, Search
+lazy from nodestate.testing.search import Result, Search
 
 OUTPUT_LINES_MAX: Final = 5
 NO_WRITE: Final = (

@@ -8,7 +8,7 @@ import shlex
 import signal
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from nodestate.cli.cluster.fault_report import (
     NO_WRITE,
@@ -28,10 +28,10 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import bar, counted
 from nodestate.clock import SystemClock
-
-if TYPE_CHECKING:
-    from nodestate.testing.search import Result, Search
-    from nodestate.testing.trials import Trial
+lazy from nodestate.testing import control, fixed_port, runs, search, testbed
+lazy from nodestate.testing.search import Result, Search
+lazy from nodestate.testing.stubs import ON_NODE_STUBS
+lazy from nodestate.testing.trials import FAULTS, Trial
 
 NODES_DEFAULT: Final = 3
 RUNS_DEFAULT: Final = 200
@@ -101,8 +101,6 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
 def _test(session: Session) -> int:
     """Find the bugs of a command: run it on a test cluster with faults."""
     parent_pid = os.getppid()
-    from nodestate.testing import control, fixed_port, runs, search, testbed  # noqa: PLC0415  keeps help quick
-
     args, console = session.args, session.console
     _check_flags(session, control.NODES_MAX)
     args.self = args.self or args.shutdown
@@ -171,8 +169,6 @@ def _test(session: Session) -> int:
 
 
 def _tell_of_stubs(session: Session) -> None:
-    from nodestate.testing.stubs import ON_NODE_STUBS  # noqa: PLC0415  keeps help quick
-
     session.console.error(f"-self stubs {', '.join(ON_NODE_STUBS)}. {_RUNS_FOR_REAL}")
     if os.geteuid() == 0:
         session.console.error(_AS_ROOT)
@@ -231,8 +227,6 @@ def _words(session: Session, flag: str) -> list[str]:
 
 def _faults(session: Session, named: Sequence[str]) -> list[str]:
     """Return the faults in `named`; if it is empty or has "all", every fault the flags allow."""
-    from nodestate.testing.trials import FAULTS  # noqa: PLC0415  keeps help quick
-
     given = {flag for flag, value in vars(session.args).items() if value}
     allowed = [
         name
@@ -256,8 +250,6 @@ def _replayed(session: Session) -> Trial | None:
 
     The name of its fault may be invalid: `_faults` checks that afterwards.
     """
-    from nodestate.testing.trials import FAULTS, Trial  # noqa: PLC0415  keeps help quick
-
     if session.args.replay is None:
         return None
     if found := _TRIAL.fullmatch(session.args.replay):

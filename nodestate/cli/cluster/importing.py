@@ -4,7 +4,7 @@ import asyncio
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -16,9 +16,8 @@ from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import check_access, load_config
 from nodestate.local.ending import interrupted_at_end
 from nodestate.model.encoding import encode_json
-
-if TYPE_CHECKING:
-    from nodestate.takeover.report import Finding, Report
+lazy from nodestate.takeover import reading, report as reports, seeding
+lazy from nodestate.takeover.report import Finding, Report
 
 ROWS_MAX: Final = 20
 NAMES_MAX: Final = 3
@@ -50,9 +49,6 @@ def _import(session: Session, file: str) -> None:
 
     The snapshot may be Nomad's or nodestate's.
     """
-    # Imported late: help and completion do not need the server's storage.
-    from nodestate.takeover import reading, report as reports, seeding  # noqa: PLC0415
-
     args, console = session.args, session.console
     path, keyring = Path(file), snapshots.keyring_file(session, file)
     if keyring and args.keystore:

@@ -6,6 +6,9 @@ from typing import Annotated
 from nodestate.cli.flags import Flag, UsageError, switch
 from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.model.encoding import encode_json
+lazy from nodestate.replication.inspection import read_entries
+lazy from nodestate.storage.journal_reader import FaultFound
+lazy from nodestate.storage.read_only import ReadOnlyDirectory
 
 
 def from_flag(text: str) -> Flag:
@@ -34,11 +37,6 @@ def _journal(session: Session, directory: Annotated[str, "<data directory>"]) ->
 
     The server may be running: its files are only read.
     """
-    # Imported late: help and completion do not need the server's storage.
-    from nodestate.replication.inspection import read_entries  # noqa: PLC0415
-    from nodestate.storage.journal_reader import FaultFound  # noqa: PLC0415
-    from nodestate.storage.read_only import ReadOnlyDirectory  # noqa: PLC0415
-
     console = session.console
     path = Path(directory)
     damages: list[str] = []

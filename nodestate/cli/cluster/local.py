@@ -33,6 +33,7 @@ from nodestate.local.cluster import (
 from nodestate.local.ending import ClusterError
 from nodestate.local.probe import Standing
 from nodestate.local.processes import ServerFiles
+lazy from nodestate.local.simulated import set_silence
 
 LIVE_S: Final = 1.0
 NEWEST_ROWS: Final = 50
@@ -219,9 +220,6 @@ def _revive(session: Session, node: str = "") -> None:
 
 
 def _set_silence(session: Session, node: str, *, is_silencing: bool) -> None:
-    # Imported late: no other command here needs the simulated agents.
-    from nodestate.local.simulated import set_silence  # noqa: PLC0415
-
     expression = session.args.filter or ""
     if not (node or expression):
         raise session.refuse("Give a node's name, or -filter")

@@ -25,6 +25,7 @@ from nodestate.cli.terminal import columns, pairs, point_in_time, yes_no
 from nodestate.client import Client
 from nodestate.errors import NodestateError, system_reason
 from nodestate.wire.operator import Member
+lazy from nodestate.takeover import handing_back, reading
 
 # `server members`: the servers of the cluster, and which of them leads.
 
@@ -328,8 +329,6 @@ def _hand_back(
     Copies the Nomad snapshot that was imported, so that Nomad can take over
     again.
     """
-    from nodestate.takeover import handing_back, reading  # noqa: PLC0415  other commands need no storage code
-
     args, console = session.args, session.console
     if os.path.lexists(copy):
         raise CommandError(f"{copy} exists: the copy must be a new file")

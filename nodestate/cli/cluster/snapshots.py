@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.named_files import (
@@ -29,10 +29,16 @@ from nodestate.formats.texts import PIPE_READ_ONCE, is_pipe
 from nodestate.model.encoding import encode_json
 from nodestate.model.versions import SAFE_RESTORES_VERSION
 from nodestate.wire.operator import NOT_CONSENTED
-
-if TYPE_CHECKING:
-    from nodestate.cli.cluster.snapshot_files import SnapshotFile, Unreadable
-
+lazy from nodestate.cli.cluster.snapshot_files import (
+    SnapshotFile,
+    Unreadable,
+    read_sealed_keys,
+    read_snapshot_file,
+)
+lazy from nodestate.storage.backups import with_sealed_keys
+lazy from nodestate.storage.encryption import ciphers_in
+lazy from nodestate.storage.snapshots import find_misfit
+lazy from nodestate.takeover.keystore import read_keyring
 
 NEEDS_CONSENT: Final = 412
 UNREADABLE_SHOWN_MAX: Final = 20
@@ -135,9 +141,6 @@ async def _save_sealed(
     The keys belong in the file's header, but arrive after the snapshot. So the snapshot is first
     written to a temporary file.
     """
-    # Imported late, as in `_read`.
-    from nodestate.storage.backups import with_sealed_keys  # noqa: PLC0415  slow to import
-
     keys = bytearray()
     with tempfile.TemporaryFile() as plain:
         sent = await client.operator.save_snapshot(
@@ -189,8 +192,6 @@ def identity_file(session: Session) -> Path | None:
 
 
 def _unsealed(path: Path, identity: Path) -> bytes:
-    from nodestate.cli.cluster.snapshot_files import read_sealed_keys  # noqa: PLC0415  slow to import
-
     with _reading(path):
         sealed = read_sealed_keys(path)
     with error_prefix(NOT_UNSEALED):
@@ -355,10 +356,6 @@ def _verify(session: Session, file: str) -> None:
     Shows what would be restored, and fails unless every variable can be
     decrypted.
     """
-    from nodestate.storage.encryption import ciphers_in  # noqa: PLC0415  slow to import
-    from nodestate.storage.snapshots import find_misfit  # noqa: PLC0415  slow to import
-    from nodestate.takeover.keystore import read_keyring  # noqa: PLC0415  slow to import
-
     path, keyring, console = Path(file), keyring_file(session, file), session.console
     with error_prefix("Error reading the keyring"):
         ciphers = {} if keyring is None else read_keyring(keyring)
@@ -425,8 +422,6 @@ def refuse_pipe(file: str) -> None:
 
 
 def _read(path: Path) -> SnapshotFile:
-    from nodestate.cli.cluster.snapshot_files import read_snapshot_file  # noqa: PLC0415  other commands need no storage code
-
     with _reading(path):
         return read_snapshot_file(path)
 

@@ -7,7 +7,7 @@ files are readable by their owner only.
 from collections.abc import Sequence
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.session import CommandError, Session, command
@@ -16,9 +16,8 @@ from nodestate.errors import ConfigError
 from nodestate.formats.secret import new_cluster_key
 from nodestate.local.ending import cleaning_up_at_end
 from nodestate.system.portable import writing_whole
-
-if TYPE_CHECKING:
-    from nodestate.tls.certificates import Pair, Subject
+lazy from nodestate.tls import certificates
+lazy from nodestate.tls.certificates import Pair, Subject
 
 CA_CERTIFICATE: Final = "nodestate-ca.pem"
 CA_KEY: Final = "nodestate-ca-key.pem"
@@ -43,8 +42,6 @@ SECRET_MODE: Final = 0o600
 )
 def _create_ca(session: Session) -> None:
     """Create a certificate authority."""
-    from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
-
     args = session.args
     domains = (*args.domain, "localhost", "nodestate") if args.domain else ()
     _expect_texts("-domain", args.domain)
@@ -72,8 +69,6 @@ def _create_ca(session: Session) -> None:
 )
 def _create_certificate(session: Session) -> None:
     """Create a certificate for a server, an agent or the CLI."""
-    from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
-
     args = session.args
     if bool(args.server) + args.client + args.cli != 1:
         raise session.refuse("Either -server with a name or -client is needed, or -cli")
@@ -89,8 +84,6 @@ def _create_certificate(session: Session) -> None:
 
 def _subject(session: Session) -> tuple[Subject, str]:
     """Return the certificate's subject and the stem of its file names."""
-    from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
-
     args = session.args
     _expect_name("-region", args.region)
     if "." in args.region:

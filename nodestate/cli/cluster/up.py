@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 from nodestate.agents.identities import NODES_MAX
 from nodestate.cli.catalog import all_commands
@@ -41,9 +41,8 @@ from nodestate.local.node import NAME, local_node
 from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
 from nodestate.local.simulated import simulated_nodes
 from nodestate.model.text import parse_bool
-
-if TYPE_CHECKING:
-    from nodestate.takeover.rehearsal import Rehearsal
+lazy from nodestate.replication.wipes import is_wiped_and_unused
+lazy from nodestate.takeover.rehearsal import Rehearsal, read_rehearsal
 
 SERVERS_DEFAULT: Final = 3
 PORT_DEFAULT: Final = 4646
@@ -261,9 +260,6 @@ def _check_rehearsal(session: Session, directory: Path) -> None:
 
 def _is_wiped(directory: Path) -> bool:
     """Say whether every server is stopped, and had its data removed while it was still running."""
-    # Imported late: help and completion do not need the server's storage.
-    from nodestate.replication.wipes import is_wiped_and_unused  # noqa: PLC0415
-
     folders = [one for one in directory.glob("data/server*") if one.is_dir()]
     return bool(folders) and all(map(is_wiped_and_unused, folders))
 
@@ -321,9 +317,6 @@ def _found_cluster(session: Session, directory: Path) -> list[Path]:
 
 
 def _read_rehearsal(session: Session, snapshot: str) -> Rehearsal:
-    # Imported late: help and completion do not need the server's storage.
-    from nodestate.takeover.rehearsal import read_rehearsal  # noqa: PLC0415
-
     console = session.console
     with error_prefix(f"Error reading {snapshot}"):
         rehearsal = read_rehearsal(

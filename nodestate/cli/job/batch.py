@@ -52,6 +52,8 @@ from nodestate.model.fields import without_empties
 from nodestate.model.job import PRIORITY_MAX, GroupSummary, Job, JobStatus, JobType
 from nodestate.model.text import LocalTimestamp, Timestamp
 from nodestate.wire.work import Allocation, JobStub
+lazy from nodestate.jobspec.submission import read_submission
+lazy from nodestate.planning.launches import expected_launch
 
 CHILDREN_READ_MAX: Final = 20
 """The maximum number of child jobs with failures that `job status` examines.
@@ -218,8 +220,6 @@ def as_stored(sent: object) -> Job | None:
 
     Return `None` if this release cannot read the job; a server of another release may accept it.
     """
-    from nodestate.jobspec.submission import read_submission  # noqa: PLC0415  slow to import
-
     with suppress(RequestError):
         return read_submission(sent).job
     return None
@@ -246,8 +246,6 @@ def launch_text(session: Session, at: Timestamp) -> str:
 
 async def next_launch_text(session: Session, client: Client, job: Job) -> str:
     """Return a text that says when a periodic job launches next, or why it does not."""
-    from nodestate.planning.launches import expected_launch  # noqa: PLC0415  few jobs need cron
-
     clock = session.clock
     at, reason = await in_slices(expected_launch(job, clock.now_ns()), clock)
     if job.launches and job.periodic is not None and job.periodic.time_zone == LOCAL:

@@ -80,6 +80,10 @@ from nodestate.model.text import format_duration, quoted
 from nodestate.system.portable import writing_whole
 from nodestate.wire.deployments import DeploymentProgress
 from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSent
+lazy from nodestate.cli.job.job_files import read_hcl_job
+lazy from nodestate.cli.specifications import read_json
+lazy from nodestate.jobspec.submission import read_submission
+lazy from nodestate.local.ending import cleaning_up_at_end
 
 # `job init`
 
@@ -114,9 +118,6 @@ def _init(session: Session, file: str | None = None) -> None:
 
     The file is HCL if its name ends in .hcl or .nomad, and otherwise JSON.
     """
-    # Imported late: the other commands on jobs write no file.
-    from nodestate.local.ending import cleaning_up_at_end  # noqa: PLC0415
-
     args = session.args
     if args.type not in tuple(JobType):
         raise session.refuse(f'No job type "{args.type}": choose from {_TYPES}')
@@ -172,13 +173,9 @@ def read_job(
 
     The submission is the source and variables of a file in HCL. For JSON it is `None`.
     """
-    from nodestate.cli.specifications import read_json  # noqa: PLC0415  few job commands need it
-
     with error_prefix(_READING):
         text = session.read_text(path)
         if _is_hcl(path, text):
-            from nodestate.cli.job.job_files import read_hcl_job  # noqa: PLC0415  slow to load
-
             return read_hcl_job(session, path, text)
         sent = read_json(text, path)
     if session.args.var or session.args.var_file:
@@ -822,8 +819,6 @@ def _rollout_lines(name: str, rollout: GroupRollout) -> Iterator[str]:
 @command("job validate", "web.json", does="read", asks="nobody", flags=_VARIABLE_FLAGS)
 def _validate(session: Session, path: _JobFile) -> int:
     """Check a job file, without any server."""
-    from nodestate.jobspec.submission import read_submission  # noqa: PLC0415  slow to import
-
     sent, _ = read_job(session, path)
     named = session.setting("namespace", "NAMESPACE").replace("*", "")
     try:

@@ -38,6 +38,8 @@ from nodestate.model.text import parse_duration_ns
 from nodestate.system import systemd
 from nodestate.system.logs import configure_logging
 from nodestate.wire.join_tokens import JoinText
+lazy from nodestate.agents.host.names import consul_api
+lazy from nodestate.agents.host.names.dns import NameServer
 
 
 @command(
@@ -156,8 +158,6 @@ async def _node_agent(session: Session) -> None:
                 learns_servers=not args.only_given_servers,
             )
             if spec.dns_address:
-                from nodestate.agents.host.names.dns import NameServer  # noqa: PLC0415  slow
-
                 names = NameServer(agent.catalog, directory, session.clock, session.ids)
                 if spec.consul_api_address:
                     host, port = read_listener(session, "consul-api")
@@ -165,8 +165,6 @@ async def _node_agent(session: Session) -> None:
                 serving = names.serving(*read_listener(session, "dns"), machine.drivers)
                 await opened.enter_async_context(serving)
             if spec.consul_api_address:
-                from nodestate.agents.host.names import consul_api  # noqa: PLC0415  slow
-
                 api = consul_api.ConsulApi(
                     agent.catalog, spec.datacenter, session.clock
                 )

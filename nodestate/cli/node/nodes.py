@@ -54,6 +54,7 @@ from nodestate.model.node import (
 from nodestate.model.text import format_duration
 from nodestate.wire.nodes import DrainSpec, NodeStub, NodeWritten
 from nodestate.wire.work import Allocation
+lazy from nodestate.cli.node import node_lists
 
 # `node status`: all nodes as a table, or one node in full.
 
@@ -136,8 +137,6 @@ def _is_export(session: Session) -> bool:
 async def _list_nodes(session: Session, client: Client) -> int:
     args, console = session.args, session.console
     if _is_export(session):
-        from nodestate.cli.node import node_lists  # noqa: PLC0415  few calls need it
-
         with error_prefix(_LISTING):
             await node_lists.export_nodes(session, client)
         return 0

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -23,9 +23,7 @@ from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import CommandError, Session
 from nodestate.client.environment import TEST_NODE_VARIABLE
 from nodestate.errors import ConfigError
-
-if TYPE_CHECKING:
-    from nodestate.agents.links import HttpLink
+lazy from nodestate.agents.links import HttpLink
 
 PREFIX: Final = "nodestate-node/"
 SOCKETS: Final = Path("/proc/net/unix")

@@ -11,6 +11,8 @@ from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from typing import Any, Final
 
+lazy import yaml
+
 from nodestate.languages.hcl.values import (
     VALUE_DEPTH_MAX,
     Budget,
@@ -106,8 +108,6 @@ _YAML_TIME: Final = re.compile(
 
 
 def encode_yaml(value: Value) -> str:
-    import yaml  # noqa: PLC0415
-
     def events(value: Value) -> Iterator[Any]:
         if isinstance(value, list):
             yield yaml.SequenceStartEvent(None, None, True)
@@ -141,7 +141,6 @@ def encode_yaml(value: Value) -> str:
 
 def decode_yaml(budget: Budget, text: str) -> Value:
     """Decode one YAML document. A tag never constructs a Python object."""
-    import yaml  # noqa: PLC0415
 
     def value_of(node: Any, depth: int) -> Value:
         budget.spend(1)  # an alias is expanded again each time it is used

@@ -43,6 +43,7 @@ from nodestate.languages.query.tree import (
     Negated,
 )
 from nodestate.model.text import SHOWN_MAX, Timestamp, format_rfc3339, parse_bool
+lazy from nodestate.languages.query.expressions import parse_expression
 
 # Selectors: paths into a record. Names and types come from the record's class, so a new
 # field can be filtered on with no change here.
@@ -328,8 +329,6 @@ def records_per_step(text: str) -> int:
 @lru_cache(maxsize=FILTERS_KEPT_MAX)
 def compile_filter(text: str, record: type[msgspec.Struct]) -> Filter:
     """Compile a filter for a record type, or raise `RequestError`."""
-    from nodestate.languages.query.expressions import parse_expression  # noqa: PLC0415  a large parser
-
     if not text.isprintable() and any("\ud800" <= one <= "\udfff" for one in text):
         raise RequestError("expression is not valid Unicode")
     expression = parse_expression(text)
