@@ -23,6 +23,7 @@ SCRIPTS = (
     "scripts/lab",
     "scripts/pins",
     "scripts/install-pinned",
+    "scripts/fetch-python",
     "scripts/mutants",
     ".ci/run",
     ".ci/again",

@@ -45,6 +45,15 @@ case "$*" in
 esac
 """
 UV = f"{STEP}\necho noise of uv >&2\ninstall uv\n"
+OLD_PYTHON = """#!/bin/bash
+[[ "$*" = *"--target .data/uv"* ]] && mkdir -p .data/uv/bin && cp fetching-uv .data/uv/bin/uv
+"""
+FETCHING_UV = f"""{STEP}
+case "$2" in
+  install) step python && [ -z "$OFFLINE" ] ;;
+  find) echo "$FETCHED" ;;
+esac
+"""
 
 
 @pytest.fixture
@@ -97,6 +106,40 @@ def steps(checkout):
 def test_pip_installs_if_uv_cannot_or_would_miss_a_setting(checkout, setting, uv, used):
     assert ended(begin(checkout, SETTING=setting, UV=uv)) == 0
     assert steps(checkout) == ["venv", *used]
+
+
+@pytest.fixture
+def only_old_python(checkout, tmp_path):
+    """Return the variables of a machine on which every Python is too old."""
+    programs = tmp_path / "bin"
+    programs.mkdir()
+    texts = {
+        programs / name: OLD_PYTHON for name in ("python3.15", "python3", "python")
+    }
+    for path, text in {**texts, checkout / "fetching-uv": FETCHING_UV}.items():
+        path.write_text(text)
+        path.chmod(0o755)
+    return {
+        "PATH": f"{programs}:{os.environ['PATH']}",
+        "PYTHON": "",
+        "FETCHED": str(tmp_path / "python"),
+    }
+
+
+def test_a_machine_with_an_old_python_fetches_a_new_one_once(checkout, only_old_python):
+    for _ in range(2):
+        assert ended(begin(checkout, **only_old_python)) == 0
+
+    assert steps(checkout) == ["python", "venv", "fetch", "uv"]
+
+
+def test_a_python_that_cannot_be_fetched_is_asked_for(checkout, only_old_python):
+    start = begin(checkout, OFFLINE="1", **only_old_python)
+
+    _, said = start.communicate(timeout=DEADLINE_S)
+
+    assert (start.returncode, steps(checkout)) == (1, ["python"])
+    assert "needs Python 3.15 or later" in said
 
 
 @pytest.mark.parametrize("step", ["venv", "fetch", "uv"])
