@@ -3,7 +3,6 @@
 import asyncio
 import os
 import pwd
-import resource
 import socket
 import sys
 from contextlib import asynccontextmanager
@@ -25,6 +24,7 @@ from nodestate.wire.nodes import NodeWritten
 from tests.agents.assigned import ALLOCATION_ID, SECOND
 from tests.agents.cluster import FakeClient, FakeCluster
 from tests.agents.hosts import WITH_A_CHILD, script, take_pids
+from tests.agents.open_files import few_open_files
 from tests.local.running import is_alive
 from tests.waiting import soon
 
@@ -250,16 +250,12 @@ async def test_a_task_of_another_user_reads_the_logs_and_cannot_change_them(
 
 
 async def test_tasks_may_open_more_files_than_the_agent_was_started_with(idle):
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (512, hard))
-    try:
+    with few_open_files() as limit:
         async with idle.running():
             idle.add("batch", script("ulimit -n"))
             await idle.becomes("complete")
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
-    assert 512 < int(idle.text("alloc/logs/web.stdout.0")) <= OPEN_FILES
+    assert limit < int(idle.text("alloc/logs/web.stdout.0")) <= OPEN_FILES
 
 
 async def test_the_next_agent_reruns_only_unfinished_tasks_though_no_report_arrived(

@@ -4,7 +4,6 @@ changes its contents.
 
 import asyncio
 import os
-import resource
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -21,6 +20,7 @@ from nodestate.agents.host.tree import Access, bytes_below, remove_tree
 from nodestate.agents.host.unpacking import Folder
 from nodestate.errors import NodestateError
 from tests.agents.mounting import mount
+from tests.agents.open_files import few_open_files
 
 __all__ = ["mount"]
 
@@ -153,15 +153,13 @@ def test_the_alloc_directory_may_be_a_symlink_to_a_mount(tmp_path, mount):
 @pytest.mark.slow
 def test_a_deep_tree_takes_few_descriptors(root):
     path = "local/" + "deep/" * 1200 + "f"
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (512, limits[1]))
     try:
-        task_file(root, path).write(b"1", Access(0o600))
-        assert AllocationFiles(root).read(f"web/{path}", 0, 9) == (b"1", 1)
-        remove(root)
+        with few_open_files():
+            task_file(root, path).write(b"1", Access(0o600))
+            assert AllocationFiles(root).read(f"web/{path}", 0, 9) == (b"1", 1)
+            remove(root)
         assert not root.exists()
     finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
         subprocess.run(["rm", "-rf", root], check=True)  # pytest would recurse
 
 

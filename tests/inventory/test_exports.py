@@ -185,7 +185,13 @@ def test_ansible_reads_the_inventory_without_a_warning(tmp_path, nodes):
 
     ran = subprocess.run(
         [program, "-i", script, "--list"],
-        env={"HOME": str(tmp_path), "LC_ALL": "C.UTF-8", "PATH": "/usr/bin:/bin"},
+        env={
+            "HOME": str(tmp_path),
+            "LC_ALL": "C.UTF-8",
+            "PATH": "/usr/bin:/bin",
+            # Python's warnings are about Ansible's libraries. Ansible's own are still printed.
+            "PYTHONWARNINGS": "ignore",
+        },
         stdin=subprocess.DEVNULL,
         capture_output=True,
         check=True,

@@ -15,7 +15,7 @@ from mypy.server.subexpr import get_subexpressions
 
 import nodestate
 
-PACKAGES = ("agents", "fsm", "jobspec", "leader", "model", "planning")
+PACKAGES = ("agents", "fsm", "jobspec", "model", "planning", "server/leader")
 """The packages in which a job's fields take effect."""
 
 
@@ -25,7 +25,7 @@ def reads():
     options.incremental, options.cache_dir = False, os.devnull
     options.follow_imports = "skip"
     options.per_module_options = {"msgspec.*": {"follow_imports": "silent"}}
-    folders = [str(Path(nodestate.__file__).with_name(one)) for one in PACKAGES]
+    folders = [str(Path(nodestate.__file__).parent / one) for one in PACKAGES]
     built = build.build(create_source_list(folders, options), options)
     for module, tree in built.files.items():
         for one in get_subexpressions(tree) if module.startswith("nodestate") else ():
