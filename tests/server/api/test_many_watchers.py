@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from nodestate.languages.query import expressions
+from nodestate.languages.query import filters
 from nodestate.languages.query.filters import Filter
 from nodestate.model.node_rule import NodeRule
 from nodestate.server.api.call import HttpCall
@@ -331,7 +331,7 @@ async def test_a_node_rules_costly_filter_pauses_between_nodes(api):
 async def test_long_filters_that_arrive_together_are_parsed_over_several_loop_turns(
     api, turns, path
 ):
-    parses = turns.calls_of(expressions, "parse_expression")
+    parses = turns.calls_of(filters, "parse_expression")
     terms = " or ".join(f'Name == "{path}{n}"' for n in range(12))
     queries = [urlencode({"filter": f'{terms} or Name == "{n}"'}) for n in range(CROWD)]
 
