@@ -11,8 +11,8 @@ is left out of snapshots and digests. The default must mean what older entries m
 
 Releases and their versions: 0.1.0 has 3 (commit ed888dc) or 4 (commit 1855ed5), 0.2.0 has 5,
 0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, 0.6.0 has 9, 0.7.0 and 0.8.0 have 10, 0.9.0 to 0.11.0
-have 11, and 0.12.0 has 12. `/v1/agent/self` shows the cluster's version as `state_version`, and the
-newest that the server knows as `state_version_max`.
+have 11, 0.12.0 has 12, and 0.13.0 has 13. `/v1/agent/self` shows the cluster's version as
+`state_version`, and the newest that the server knows as `state_version_max`.
 """
 
 from collections.abc import Iterable
