@@ -5,13 +5,13 @@ import re
 import subprocess
 from pathlib import Path
 from urllib.error import URLError
-from urllib.request import urlopen
 
 import pytest
 
 from nodestate.local.processes import take_free_ports, tied_group
 from nodestate.testing import running_cluster
 from tests.build import group_body, job_body
+from tests.urls import open_url
 from tests.waiting import read_until
 
 ROOT = Path(__file__).parents[2]
@@ -43,7 +43,7 @@ def write_settings(directory, url):
 
 def active_alerts(address):
     try:
-        with urlopen(f"http://{address}/api/v1/alerts", timeout=5) as answer:
+        with open_url(f"http://{address}/api/v1/alerts", timeout=5) as answer:
             alerts = json.load(answer)["data"]["alerts"]
     except URLError:  # it is starting
         return None

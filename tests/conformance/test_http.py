@@ -3,12 +3,12 @@
 import json
 from contextlib import suppress
 from urllib.error import URLError
-from urllib.request import urlopen
 
 import pytest
 
 from nodestate.testing import running_cluster
 from tests.conformance.agents import Agent
+from tests.urls import open_url
 from tests.waiting import until
 
 
@@ -18,7 +18,7 @@ def test_without_a_leader_a_stale_read_is_answered_at_once():
     with running_cluster(3) as cluster:
         node = cluster.add_node()
         first = cluster.processes[0]
-        urlopen(f"{first.files.url}/v1/nodes?consistent").close()
+        open_url(f"{first.files.url}/v1/nodes?consistent").close()
         for process in cluster.processes:
             process.stop()
         first.start()
@@ -26,7 +26,7 @@ def test_without_a_leader_a_stale_read_is_answered_at_once():
         def read(query):
             with (
                 suppress(ConnectionError, URLError),
-                urlopen(f"{first.files.url}/v1/nodes?{query}") as answer,
+                open_url(f"{first.files.url}/v1/nodes?{query}") as answer,
             ):
                 return json.load(answer), answer.headers
 

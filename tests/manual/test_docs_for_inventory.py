@@ -14,7 +14,6 @@ import threading
 from contextlib import ExitStack, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from urllib.request import ProxyHandler, build_opener
 
 import pytest
 import yaml
@@ -30,6 +29,7 @@ from tests.manual.test_documentation import (
     text_of,
 )
 from tests.runner.warm_command_line import prepared
+from tests.urls import open_url
 from tests.waiting import DEADLINE_S, read_until
 
 PAGE = "docs/integrate/inventory.md"
@@ -122,7 +122,7 @@ def start_prometheus(stack, directory, server):
 
     def scraped():
         targets, url = [], f"http://{address}/api/v1/targets"
-        with suppress(OSError), build_opener(ProxyHandler({})).open(url) as answer:
+        with suppress(OSError), open_url(url) as answer:
             targets = json.load(answer)["data"]["activeTargets"]
         return {
             one["labels"]["instance"]: (one["scrapeUrl"], one["labels"]["rack"])

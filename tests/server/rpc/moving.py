@@ -23,6 +23,7 @@ from nodestate.local.processes import (
     take_free_ports,
 )
 from tests.server.rpc.box import ENVIRONMENT, NOMAD, WAIT_S_MAX, Agent, nomad
+from tests.urls import open_url
 from tests.waiting import until
 
 SERVER = """
@@ -170,9 +171,7 @@ class Site:
         headers = {"X-Nomad-Token": token or self.token}
         request = urllib.request.Request(self.url + path, data, headers)
         try:
-            with urllib.request.urlopen(
-                request, timeout=WAIT_S_MAX, context=self._tls
-            ) as answer:
+            with open_url(request, timeout=WAIT_S_MAX, context=self._tls) as answer:
                 return json.loads(answer.read() or "null")
         except OSError as error:
             raise NodestateError(f"{path}: {error}") from error

@@ -3,7 +3,6 @@
 import subprocess
 import sys
 import threading
-import urllib.request
 from contextlib import contextmanager
 
 import pytest
@@ -20,6 +19,7 @@ from tests.server.rpc.box import (
     play_in_box,
 )
 from tests.server.rpc.traefik import write_default_certificate
+from tests.urls import open_url
 from tests.waiting import until
 
 TRAEFIK = ROOT / ".data/traefik/bin/traefik"
@@ -143,7 +143,7 @@ def start_traefik(directory, server_url):
 def visit(url):
     """Return the name of the node that answers, or the error."""
     try:
-        with urllib.request.urlopen(url, timeout=30) as answer:
+        with open_url(url, timeout=30) as answer:
             return answer.read().decode().strip()
     except OSError as error:
         return repr(error)
