@@ -1,10 +1,14 @@
 """The entry point of the command `nodestate`, and of `python -m nodestate`."""
 
+import _thread
 import gc
 import io
 import os
 import signal
 import sys
+import time
+
+REPEAT_CTRL_C_AFTER_S = 0.01
 
 
 def main() -> int:
@@ -15,6 +19,7 @@ def main() -> int:
 
         sys.stderr.write(f"{NEEDS_WSL}\n")
         return 1
+    sys.unraisablehook = _repeat_lost_ctrl_c
     if sys.argv[1:2] != ["agent"] and sys.argv[1:3] != ["node", "agent"]:
         return _run()
     # Block SIGHUP, so that a reload during start-up waits until `systemd.on_reload` handles it.
@@ -36,6 +41,20 @@ def _run() -> int:
         return 130
     finally:
         gc.enable()
+
+
+def _repeat_lost_ctrl_c(ignored: sys.UnraisableHookArgs) -> None:
+    """Send SIGINT again if it came in a callback whose errors Python ignores, as imports have."""
+    if ignored.exc_type is not KeyboardInterrupt:
+        sys.__unraisablehook__(ignored)
+        return
+
+    def repeat() -> None:
+        time.sleep(REPEAT_CTRL_C_AFTER_S)  # until the callback has returned
+        os.kill(os.getpid(), signal.SIGINT)
+
+    # Not `threading`, whose import would come before this hook.
+    _thread.start_new_thread(repeat, ())
 
 
 def _keep_streams_whole() -> None:
