@@ -309,3 +309,27 @@ def test_stopping_a_drain_asks_again_if_somebody_has_replaced_the_drain(server, 
     nodes.drain(node_id(0), DrainSpec(deadline=600 * NANOSECONDS), reason="bad disk")
 
     assert_asks_again(page)
+
+
+def test_a_drain_that_fails_before_the_page_is_redrawn_needs_no_new_consent(
+    server, page
+):
+    add_work_that_never_leaves(server, 0)
+    server.client.agents.register_batch(make_fleet([1]))
+    page.clock.install()
+    page.goto(f"{server.url}/ui/clients?as=list")
+    page.route(
+        f"**/{node_id(1)}/drain?cas=*", lambda route: route.fulfill(status=400), times=1
+    )
+    click(page, "checkbox", "Select all 2")
+    page.keyboard.press("d")
+    expect(form(page)).to_contain_text("must leave")
+
+    # What the cluster does is drawn on a timer.
+    page.clock.pause_at(page.evaluate("Date.now() / 1000 + 1"))
+    submit_button(page).click()
+    expect(form(page)).to_contain_text("1 of 2 began to drain")
+    page.clock.resume()
+    expect(page.get_by_role("button", name="1 draining")).to_be_visible()
+
+    expect(submit_button(page)).to_be_enabled()

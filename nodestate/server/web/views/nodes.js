@@ -183,10 +183,12 @@ function useBatch({ nodes, ticked }, Form) {
   const { fits } = ACTIONS.find((action) => action.Form === Form);
   // `stepsDone` counts for each node that was changed.
   const progress = useRef({ stepsDone: new Map(), writing: null, halt: null }).current;
+  // Kept here, so that a write redraws the whole form, and not only the part that counts.
+  const [written, setWritten] = useState(0);
   const begun = [...progress.stepsDone.keys()].filter((node) => ticked.has(node.id));
   const wanted = new Set(progress.writing ?? [...begun, ...nodes.filter(fits)]);
   const leftOut = nodes.filter((node) => !wanted.has(node));
-  return { targets: [...wanted].sort(byName), leftOut, progress };
+  return { targets: [...wanted].sort(byName), leftOut, progress, written, setWritten };
 }
 
 const namesOf = (nodes, separator) => nodes.map((node) => node.name).join(separator);
@@ -198,9 +200,8 @@ const namesOf = (nodes, separator) => nodes.map((node) => node.name).join(separa
  */
 function ManyForm({ verb, done, batch, steps, consent, choices, children, ...props }) {
   const { ticked, fields, reasonHint, toast, onClose, onDone } = props;
-  const { targets, leftOut, progress } = batch;
+  const { targets, leftOut, progress, written, setWritten } = batch;
   const change = useNodeChange(targets);
-  const [written, setWritten] = useState(0);
   const stepsDoneOn = (node) => progress.stepsDone.get(node) ?? 0;
   async function run(reason) {
     progress.halt = null;
