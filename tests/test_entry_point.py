@@ -8,15 +8,17 @@ import pytest
 
 from tests.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 # Each import ends with such a callback of a weak reference, and Python ignores what it raises.
-CTRL_C_IN_A_CALLBACK = """
+PROGRAM = """
 import signal, threading, weakref
 import nodestate.cli.main
 from nodestate.__main__ import main
 
 def command():
-    weakref.finalize(set(), signal.raise_signal, signal.SIGINT)
-    threading.Event().wait(20)
+    weakref.finalize(set(), lambda: {callback})
+    threading.Event().wait({wait_s})
     return 0
 
 nodestate.cli.main.main = command
@@ -24,10 +26,9 @@ raise SystemExit(main())
 """
 
 
-@pytest.mark.slow
-def test_ctrl_c_is_not_lost_in_a_callback_whose_errors_python_ignores():
-    ran = subprocess.run(
-        [sys.executable, "-c", CTRL_C_IN_A_CALLBACK],
+def run_with(callback, wait_s=0):
+    return subprocess.run(
+        [sys.executable, "-c", PROGRAM.format(callback=callback, wait_s=wait_s)],
         capture_output=True,
         check=False,
         timeout=DEADLINE_S,
@@ -35,4 +36,15 @@ def test_ctrl_c_is_not_lost_in_a_callback_whose_errors_python_ignores():
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     )
 
+
+def test_ctrl_c_is_not_lost_in_a_callback_whose_errors_python_ignores():
+    ran = run_with("signal.raise_signal(signal.SIGINT)", wait_s=20)
+
     assert (ran.returncode, ran.stderr) == (130, b"")
+
+
+def test_another_error_in_such_a_callback_is_printed_and_ends_nothing():
+    ran = run_with("1 / 0")
+
+    assert ran.returncode == 0
+    assert b"ZeroDivisionError" in ran.stderr
