@@ -58,8 +58,9 @@ from nodestate.server.rpc.listener import RpcListener
 from nodestate.server.rpc.router import Router
 from nodestate.server.rpc.server import RpcServer
 from nodestate.server.rpc.tunnels import Tunnels
-from nodestate.storage.disk import MakeRoom, SystemDisk
+from nodestate.storage.disk import SystemDisk
 from nodestate.storage.identity import LostIdentityError
+from nodestate.storage.room import MakeRoom
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.system import metrics as nodestate_metrics, systemd
 from nodestate.system.logs import LogFeed, configure_logging
@@ -164,7 +165,7 @@ class Server:
         )
         self._watch = Watch()
         self._history_file = parts.make_history_file(Path(config.data_dir))
-        self._disk = parts.make_disk(Path(config.data_dir), self._make_room)
+        self._disk = parts.make_disk(Path(config.data_dir), self._remove_history)
         self._history_file.is_path_foreign = self._disk.is_path_foreign
         history = None
         if config.history_enabled:
@@ -274,7 +275,7 @@ class Server:
             self._listener.expires_at_s,
         )
 
-    def _make_room(self) -> None:
+    def _remove_history(self) -> None:
         if self._config.history_enabled:
             self._history_file.give_way()
 

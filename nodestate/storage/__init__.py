@@ -8,7 +8,7 @@
 - `identity` records which server and which cluster the directory belongs to.
 - `encryption` encrypts variables, with the root keys in the directory's file `keyring`.
 - `disk` is the only module that writes the data directory. It does so through the descriptor in
-  `directory`, and writes the journal on the thread in `writer`.
+  `directory`, and writes the journal on the thread in `writer`. `room` frees space on a full disk.
 - Commands read a running server's directory through `read_only`, without taking its lock.
   `journal_reader` yields the records, and `stored_log` rebuilds the log from them.
 

@@ -10,18 +10,21 @@ import fcntl
 import mmap
 import os
 import stat
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 import structlog
 
 from nodestate.errors import JournalError, UnsyncedNameError, system_reason
 from nodestate.interfaces import DirectoryIdentity, DiskFile, FileStamp
 from nodestate.storage.directory import DIRECTORY_MODE, Directory
+from nodestate.storage.room import MakeRoom, Room
+from nodestate.storage.snapshot_events import EVENT_FILE_NAME
 from nodestate.storage.writer import WriterThread
 from nodestate.system.portable import (
     boot_id,
@@ -44,11 +47,8 @@ syncs."""
 STAGED_BYTES_UNSYNCED_MAX: Final = 4 << 20
 """How many bytes of a snapshot are written between syncs. One large sync would delay the journal's
 syncs."""
-NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 NO_SYNC: Final = "the file system cannot sync: a power cut may lose the file's changes"
 _ANEW: Final = os.O_RDWR | os.O_CREAT | os.O_TRUNC
-
-MakeRoom = Callable[[], None]
 
 
 class SystemDisk:
@@ -57,13 +57,14 @@ class SystemDisk:
     One thread writes and syncs the journal, one creates and removes the journal's segments, and one
     reads and writes snapshots. So the journal's writes never queue behind the other work.
 
-    A write that finds the disk full calls `make_room` on the writing thread, and is retried once.
+    A write that finds the disk full removes the event file, and is retried. If the disk is still
+    full, the write calls `remove_history`, and is retried once more.
     """
 
-    def __init__(self, path: Path, make_room: MakeRoom = lambda: None) -> None:
+    def __init__(self, path: Path, remove_history: MakeRoom = lambda: None) -> None:
         self._path = path
         self._absolute_path = path
-        self._make_room = make_room
+        self._room = Room(self._remove_events, remove_history)
         self._lock: int | None = None
         # The last directory is in use. Earlier ones stay open, since a thread may still use them.
         self._directories: list[Directory] = []
@@ -71,6 +72,7 @@ class SystemDisk:
         self._maker = started_pool(1, "journal-maker")
         self._snapshot_writer = started_pool(1, "snapshot-writer")
         self._staged_count = 0
+        self._staged_events: StagedEventFile | None = None
 
     def lock(self) -> None:
         """Create the directory if there is none, and lock it against other servers."""
@@ -231,7 +233,7 @@ class SystemDisk:
 
         try:
             with _as_journal_error("write", self._path_of(name)):
-                _with_room(self._make_room, replace)
+                self._room.write(replace)
         except JournalError as error:
             if is_renamed:
                 raise UnsyncedNameError(str(error)) from error.__cause__
@@ -315,13 +317,23 @@ class SystemDisk:
     def stage_file(self, name: str) -> StagedSystemFile:
         """Begin a file under a temporary name; it is renamed to `name` when it is finished."""
         self._staged_count += 1
-        return StagedSystemFile(
-            self._directory,
-            name,
-            f"{name}.{self._staged_count}{UNFINISHED_SUFFIX}",
-            self._snapshot_writer,
-            self._make_room,
+        unfinished = f"{name}.{self._staged_count}{UNFINISHED_SUFFIX}"
+        writer = self._snapshot_writer
+        if name != EVENT_FILE_NAME:
+            return StagedSystemFile(
+                self._directory, name, unfinished, writer, self._room
+            )
+        self._staged_events = StagedEventFile(
+            self._directory, unfinished, writer, self._room.lock
         )
+        return self._staged_events
+
+    def _remove_events(self) -> None:
+        """Remove the event file, also a half-written one: only resuming a stream needs the file."""
+        if self._staged_events is not None:
+            self._staged_events.give_way()
+        with suppress(OSError):  # the write fails again, and tells its own error
+            self._directory.remove(EVENT_FILE_NAME)
 
     async def read_piece(self, name: str, offset: int, length: int) -> bytes:
         """Read a part of a file on the snapshots' thread."""
@@ -344,12 +356,12 @@ class SystemDisk:
             self._directories.pop().close()
 
     def _file(self, path: Path, descriptor: int) -> SystemFile:
-        return SystemFile(path, descriptor, self._writer, self._make_room)
+        return SystemFile(path, descriptor, self._writer, self._room)
 
     def _allocated(self, path: Path, bytes_allocated: int) -> int:
         with _as_journal_error("create", path):
-            return _with_room(
-                self._make_room, _allocate, self._directory, path.name, bytes_allocated
+            return self._room.write(
+                _allocate, self._directory, path.name, bytes_allocated
             )
 
     def _path_of(self, name: str) -> Path:
@@ -362,9 +374,9 @@ class SystemFile:
     """A file whose writes and syncs happen on the writer thread, one after another."""
 
     def __init__(
-        self, path: Path, descriptor: int, writer: WriterThread, make_room: MakeRoom
+        self, path: Path, descriptor: int, writer: WriterThread, room: Room
     ) -> None:
-        self._make_room = make_room
+        self._room = room
         self._path = path
         self._descriptor = descriptor
         self._writer = writer
@@ -443,7 +455,7 @@ class SystemFile:
 
     def _write_at(self, offset: int, data: bytes) -> None:
         # A file system that copies on write needs room to overwrite, too.
-        _with_room(self._make_room, _write_all, self._descriptor, data, offset)
+        self._room.write(_write_all, self._descriptor, data, offset)
 
 
 class MappedSystemFile:
@@ -468,9 +480,9 @@ class StagedSystemFile:
         name: str,
         unfinished: str,
         writer: ThreadPoolExecutor,
-        make_room: MakeRoom,
+        room: Room,
     ) -> None:
-        self._make_room = make_room
+        self._room = room
         self._directory = directory
         self._name = name
         self._unfinished = unfinished
@@ -508,7 +520,7 @@ class StagedSystemFile:
 
     def _append(self, data: bytes) -> None:
         with self._working() as descriptor:
-            _with_room(self._make_room, _write_all, descriptor, data, self._size)
+            self._room.write(_write_all, descriptor, data, self._size)
             self._size += len(data)
             self._bytes_unsynced += len(data)
             if self._bytes_unsynced > STAGED_BYTES_UNSYNCED_MAX:
@@ -546,11 +558,11 @@ class StagedSystemFile:
         """Yield the descriptor; after an error the file cannot be used any more."""
         path = self._directory.path / self._unfinished
         if self._is_over:
-            raise JournalError(f"{path} is over and not tried again")
+            raise JournalError(f"{path} was given up, after an error or on a full disk")
         with _as_journal_error("write", path):
             if self._descriptor is None:
-                self._descriptor = _with_room(
-                    self._make_room, self._directory.open, self._unfinished, _ANEW
+                self._descriptor = self._room.write(
+                    self._directory.open, self._unfinished, _ANEW
                 )
             self._is_over = True
             yield self._descriptor
@@ -561,6 +573,36 @@ class StagedSystemFile:
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
+
+
+class StagedEventFile(StagedSystemFile):
+    """The staged event file, which removes no other file for room, and gives its own room up."""
+
+    def __init__(
+        self,
+        directory: Directory,
+        unfinished: str,
+        writer: ThreadPoolExecutor,
+        room_lock: threading.Lock,
+    ) -> None:
+        super().__init__(directory, EVENT_FILE_NAME, unfinished, writer, Room())
+        self._room_lock = room_lock
+
+    def give_way(self) -> None:
+        """Remove the unfinished file at once; call on any thread that holds the room's lock."""
+        self._abandon()
+
+    @override
+    def abandon(self) -> None:
+        self._writer.submit(self._locked, self._abandon)
+
+    @override
+    async def _run[T](self, work: Callable[..., T], *arguments: object) -> T:
+        return await super()._run(self._locked, work, *arguments)
+
+    def _locked[T](self, work: Callable[..., T], *arguments: object) -> T:
+        with self._room_lock:
+            return work(*arguments)
 
 
 def _close_to_others(directory: Path) -> None:
@@ -620,20 +662,6 @@ def _as_journal_error(action: str, path: Path) -> Iterator[None]:
 
 def _journal_error(action: str, path: Path, error: OSError) -> JournalError:
     return JournalError(f"cannot {action} {path}: {system_reason(error)}")
-
-
-def _with_room[T](make_room: MakeRoom, work: Callable[..., T], *arguments: object) -> T:
-    """Call `work`; if the disk is full, call `make_room` and try `work` once more.
-
-    `work` must be safe to repeat. A sync alone is not: after a failed sync the data may be gone.
-    """
-    try:
-        return work(*arguments)
-    except OSError as error:
-        if error.errno not in NO_ROOM:
-            raise
-    make_room()
-    return work(*arguments)
 
 
 def _write_and_rename(directory: Directory, name: str, content: bytes) -> None:

@@ -127,10 +127,10 @@ def test_a_file_sync_error_is_raised_unless_the_file_system_lacks_fsync(
         pytest.param({1: errno.EIO}, JournalError, b"old", id="the file"),
         pytest.param({2: errno.EIO}, UnsyncedNameError, b"new", id="the directory"),
         pytest.param(
-            {2: errno.ENOSPC, 3: errno.ENOSPC},
+            {2: errno.ENOSPC, 3: errno.ENOSPC, 4: errno.ENOSPC},
             UnsyncedNameError,
             b"new",
-            id="the directory, and the file of the second attempt",
+            id="the directory, and the file of each later attempt",
         ),
     ],
 )
@@ -270,7 +270,7 @@ async def test_an_abandoned_file_leaves_nothing(disk):
     for file in (staged, never_begun):
         file.abandon()
         file.abandon()
-        with pytest.raises(JournalError, match="is over"):
+        with pytest.raises(JournalError, match="was given up"):
             await file.append(b"more")
 
     assert disk.names() == []
@@ -358,7 +358,7 @@ async def test_a_staged_file_on_a_full_disk_leaves_nothing(system_disk, monkeypa
         patched.setattr(os, "pwrite", fail)
         with pytest.raises(JournalError, match="No space left"):
             await staged.append(b"does not")
-    with pytest.raises(JournalError, match="is over"):
+    with pytest.raises(JournalError, match="was given up"):
         await staged.finish()
     staged.abandon()
 

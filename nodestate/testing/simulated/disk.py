@@ -392,7 +392,7 @@ class StagedMemoryFile:
         This sets `_is_over`, and the caller clears it on success. So a failure ends the file's use.
         """
         if self._is_over:
-            raise JournalError(f"{self._name} is over and not tried again")
+            raise JournalError(f"{self._name} was given up after an error")
         self._is_over = True
         await self._work_on(action)
 
