@@ -83,7 +83,7 @@ def test_each_imported_package_is_a_dependency():
     wanted = [*DEPENDENCIES, *map(Requirement, for_fixtures)]
     declared = {canonicalize_name(one.name) for one in wanted}
     statement = re.compile(
-        r"(?m)^ *(?:import (\w+)[\w.]*(?: as \w+)?(?:$|  #)|from (\w+)\S* import )"
+        r"(?m)^ *(?:lazy )?(?:import (\w+)[\w.]*(?: as \w+)?(?:$|  #)|from (\w+)\S* import )"
     )
     imported = {
         plain or origin
@@ -98,4 +98,5 @@ def test_each_imported_package_is_a_dependency():
         if declared.isdisjoint(map(canonicalize_name, providers[name]))
     ]
 
+    assert "pyrage" in imported  # it is only imported lazily
     assert undeclared == []

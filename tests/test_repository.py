@@ -149,7 +149,7 @@ def test_the_licence_is_the_one_that_the_package_claims():
 
 @pytest.mark.slow
 def test_nothing_of_ours_pickles():
-    importing = re.compile(r"^\s*(import|from) (pickle|marshal|shelve)\b", re.MULTILINE)
+    importing = re.compile(r"(?m)^\s*(lazy )?(import|from) (pickle|marshal|shelve)\b")
     using = re.compile(r"\b(pickle|marshal|shelve)\.(load|dump|open)s?\(")
 
     texts = {
@@ -168,7 +168,7 @@ def test_nothing_of_ours_pickles():
 def test_no_module_patches_another_one_of_ours():
     """Virtual time must: it reaches into clients and clocks that the tested tool has made."""
     imports = re.compile(
-        r"^ *from nodestate\S* import (\([^)]*\)|[^#\n]*)", re.MULTILINE
+        r"^ *(?:lazy )?from nodestate\S* import (\([^)]*\)|[^#\n]*)", re.MULTILINE
     )
     assigned = re.compile(r"^ *(\w+)\.\w+ = ", re.MULTILINE)
     opened = re.compile(r"(?:vars|setattr)\((\w+)[,)]")
@@ -193,7 +193,7 @@ def test_tests_create_states_only_through_the_builder():
 
 
 IMPORT_FROM_TESTS = re.compile(
-    r"(?m)^ *(?:from|import) tests[\w.]*(?:\.| import (?:\([^)]*|.*)\b)test_"
+    r"(?m)^ *(?:lazy )?(?:from|import) tests[\w.]*(?:\.| import (?:\([^)]*|.*)\b)test_"
 )
 
 
@@ -211,6 +211,7 @@ def test_the_number_of_imports_from_test_files_does_not_grow():
     [
         ("from tests.server.api.test_a import b, c\nfrom tests.test_d import e", 2),
         ("    import tests.server.api.test_a", 1),
+        ("lazy from tests.test_a import b", 1),
         ("from tests.server.api import b, test_a as a", 1),
         ("from tests.server.api import (\n    b,\n    test_a,\n)", 1),
         ("from tests.build import latest_job\ndef test_a(): ...", 0),
