@@ -49,12 +49,11 @@ _CLASH: Final = (
     "The module hcl2 is not that of python-hcl2. Another package, such as Checkov's "
     "bc-python-hcl2, has replaced it. Install nodestate into an environment of its own."
 )
-# The library's grammar accepts `a = 1 b = 2` and refuses `!!a`; HCL does the opposite.
+# The library's grammar accepts `a = 1 b = 2`, which HCL refuses.
 _CORRECTIONS: Final = """
 %declare _NL
 %override body: _NL? ((attribute | block) _NL)* (attribute | block)?
 %override object: LBRACE (object_elem COMMA)* object_elem? RBRACE
-%override !unary_op: (MINUS | NOT) unary_expr
 """
 _CONSTANTS: Final = {"true": True, "false": False, "null": None}
 _ESCAPE: Final = re.compile(r"\$\$\{|%%\{|\\(?:u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|.)")
