@@ -48,6 +48,9 @@ def _repeat_lost_ctrl_c(ignored: sys.UnraisableHookArgs) -> None:
     if ignored.exc_type is not KeyboardInterrupt:
         sys.__unraisablehook__(ignored)
         return
+    # `local.ending` raises it for SIGTERM too, also in a background job, which ignores SIGINT.
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
     def repeat() -> None:
         time.sleep(REPEAT_CTRL_C_AFTER_S)  # until the callback has returned

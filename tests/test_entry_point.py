@@ -15,10 +15,13 @@ PROGRAM = """
 import signal, threading, weakref
 import nodestate.cli.main
 from nodestate.__main__ import main
+from nodestate.local.ending import cleaning_up_at_end
 
 def command():
-    weakref.finalize(set(), lambda: {callback})
-    threading.Event().wait({wait_s})
+    with cleaning_up_at_end():
+        weakref.finalize(set(), lambda: {callback})
+        threading.Event().wait({wait_s})
+        print('not interrupted', flush=True)
     return 0
 
 nodestate.cli.main.main = command
@@ -26,14 +29,14 @@ raise SystemExit(main())
 """
 
 
-def run_with(callback, wait_s=0):
+def run_with(callback, wait_s=0, on_sigint=signal.SIG_DFL):
     return subprocess.run(
         [sys.executable, "-c", PROGRAM.format(callback=callback, wait_s=wait_s)],
         capture_output=True,
         check=False,
         timeout=DEADLINE_S,
         # A test run in the background ignores SIGINT, and its children would too.
-        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+        preexec_fn=lambda: signal.signal(signal.SIGINT, on_sigint),
     )
 
 
@@ -41,6 +44,14 @@ def test_ctrl_c_is_not_lost_in_a_callback_whose_errors_python_ignores():
     ran = run_with("signal.raise_signal(signal.SIGINT)", wait_s=20)
 
     assert (ran.returncode, ran.stderr) == (130, b"")
+
+
+def test_sigterm_is_not_lost_there_by_a_command_in_the_background():
+    ran = run_with(
+        "signal.raise_signal(signal.SIGTERM)", wait_s=20, on_sigint=signal.SIG_IGN
+    )
+
+    assert (ran.returncode, ran.stdout) == (-signal.SIGTERM, b"")
 
 
 def test_another_error_in_such_a_callback_is_printed_and_ends_nothing():
