@@ -185,6 +185,7 @@ class Engine(SyncObjBase):
         self._configurations = config.configurations
         self._timeouts = config.timeouts
         self._outbox = Outbox(ports.journal, ports.send)
+        self._is_connected = ports.is_connected
         self._wake = ports.wake
         self._members_changed = ports.members_changed
         self._installs = ports.installs
@@ -319,10 +320,12 @@ class Engine(SyncObjBase):
         self._wake()
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Treat the messages in flight to a peer as lost."""
+        """Treat the messages in flight to a peer as lost, and give up a transfer to that peer."""
         progress = self._followers.get(peer_id)
         if progress is not None:
             progress.probe()
+        if self._transfer is not None and self._transfer.peer_id == peer_id:
+            self._give_up_transfer(peer_id)
         self._wake()
 
     def on_durable(self) -> None:
@@ -1200,8 +1203,7 @@ class Engine(SyncObjBase):
         if transfer is None:
             return
         if now >= transfer.give_up_at_s:
-            self._transfer = None
-            self._logger.warning("leadership transfer failed", to=transfer.peer_id)
+            self._give_up_transfer(transfer.peer_id)
             return
         progress = self._followers.get(transfer.peer_id)
         if progress is None or progress.match_index < self._journal.last_index():
@@ -1209,6 +1211,10 @@ class Engine(SyncObjBase):
         if not transfer.is_asked:
             self._transfer = transfer._replace(is_asked=True)
             self.post(transfer.peer_id, TimeoutNow(self._term))
+
+    def _give_up_transfer(self, peer_id: str) -> None:
+        self._transfer = None
+        self._logger.warning("leadership transfer failed", to=peer_id)
 
     def _on_timeout_now(self, peer_id: str, message: TimeoutNow) -> None:
         is_from_leader = message.term == self._term and peer_id == self._leader_id
@@ -1219,8 +1225,8 @@ class Engine(SyncObjBase):
     def best_successor(self) -> str | None:
         """Return the other voter with the longest matching log, or `None` if none qualifies.
 
-        A voter qualifies if it answered within the shortest election timeout, and is not
-        installing a snapshot. The result is always `None` on a server that does not lead.
+        A voter qualifies if it is connected, answered within the shortest election timeout, and
+        is not installing a snapshot. The result is always `None` on a server that does not lead.
         """
         now = self._clock.monotonic_s()
         best_id: str | None = None
@@ -1228,6 +1234,8 @@ class Engine(SyncObjBase):
         for peer_id in self.configuration().voters():
             progress = self._followers.get(peer_id)
             if progress is None or progress.is_installing:
+                continue
+            if not self._is_connected(peer_id):
                 continue
             if now - progress.heard_at_s > self._timeouts.election_s_min:
                 continue

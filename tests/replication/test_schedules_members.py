@@ -386,6 +386,25 @@ def test_the_best_successor_is_the_reachable_voter_with_the_longest_log(cluster,
     assert a.engine.best_successor() == "C"
 
 
+@pytest.mark.parametrize(("gone", "left"), [("B", "C"), ("C", "B")])
+def test_a_voter_that_has_just_exited_is_no_successor(cluster, a, gone, left):
+    cluster.kill(gone)
+    assert a.engine.best_successor() == left
+
+    cluster.kill(left)
+    assert a.engine.best_successor() is None
+
+
+@pytest.mark.parametrize(("gone", "goes_on"), [("B", False), ("C", True)])
+def test_a_transfer_ends_at_once_if_its_target_exits(cluster, a, gone, goes_on):
+    a.engine.begin_transfer("B")
+    a.step()
+
+    cluster.kill(gone)
+
+    assert a.engine.is_transferring() is goes_on
+
+
 # Linearizable reads
 
 
