@@ -43,6 +43,8 @@ FREE_PORT_TRIES: Final = 1000
 # stopped process when the group's parent ends.
 _KILL_AT_END: Final = "trap '' HUP; read _; kill -KILL 0"
 _TAKEN_PORTS: Final[set[int]] = set()
+_CLAIMS: Final[dict[int, int]] = {}
+"""For each reserved port, the descriptor of the UDP socket that reserves the port."""
 
 Setting = str | int | float | bool
 
@@ -178,7 +180,7 @@ def is_port_free(address: str) -> bool:
 
 
 def take_free_ports(count: int, *, for_udp: bool = False) -> list[int]:
-    """Return free ports, reserved against other processes that call this, until this one exits.
+    """Return free ports, reserved against other processes that call this, until `release_ports`.
 
     The reservation lets a server that is down for a while get its ports back. A port is reserved by
     binding the same number for UDP. Ports `for_udp` cannot be held in that way, so they are
@@ -195,6 +197,14 @@ def take_free_ports(count: int, *, for_udp: bool = False) -> list[int]:
     raise OSError(f"no {count} free ports from {FREE_PORTS.start} to {FREE_PORTS.stop}")
 
 
+def release_ports(ports: Iterable[int]) -> None:
+    """End the reservation of ports, each of which holds a descriptor."""
+    for port in ports:
+        _TAKEN_PORTS.discard(port)
+        if port in _CLAIMS:
+            socket.close(_CLAIMS.pop(port))
+
+
 def _claim_port(port: int, *, for_udp: bool = False) -> bool:
     """Try to reserve a free TCP port by binding the same number for UDP; say whether it worked.
 
@@ -208,7 +218,7 @@ def _claim_port(port: int, *, for_udp: bool = False) -> bool:
         if not is_port_free(f"127.0.0.1:{port}"):
             return False
         if not for_udp:
-            claim.detach()  # stays open until this process exits
+            _CLAIMS[port] = claim.detach()
     return True
 
 

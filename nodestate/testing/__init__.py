@@ -46,6 +46,7 @@ from nodestate.local.processes import (
     ServerFiles,
     ServerProcess,
     Setting,
+    release_ports,
     stop_all,
     take_free_ports,
 )
@@ -105,51 +106,54 @@ def running_cluster(
     its state, and simulated agents adopt its nodes, which get reserved IP addresses. If
     `purged_nodes_rejoin` is false, simulated agents do not register a purged node again.
     """
-    with tempfile.TemporaryDirectory(prefix="nodestate-") as name:
+    with contextlib.ExitStack() as ending:
+        name = ending.enter_context(tempfile.TemporaryDirectory(prefix="nodestate-"))
         directory = Path(name)
+        ports = take_free_ports(3 * count)
+        ending.callback(release_ports, ports)
+        back_ports, listed_ports = ports[:count], ports[count:]
         quick = {**QUICK, **(settings or {})}
-        servers, rehearsal = lay_out_from(snapshot, directory, count, quick)
-        processes = _processes_of(servers, settings or {})
-        try:
-            with without_fork:
-                for process in processes:
-                    process.start()
-            # This import takes about as long as a server's start, so let the two
-            # overlap.
-            from nodestate.testing.cluster import Cluster  # noqa: PLC0415  see above
+        servers, rehearsal = lay_out_from(
+            snapshot, directory, count, quick, listed_ports
+        )
+        processes = _processes_of(servers, back_ports, settings or {})
+        ending.callback(stop_all, processes)
+        with without_fork:
+            for process in processes:
+                process.start()
+        # This import takes about as long as a server's start, so let the two overlap.
+        from nodestate.testing.cluster import Cluster  # noqa: PLC0415  see above
 
-            cluster = Cluster(
-                processes,
-                directory,
-                rehearsal=rehearsal,
-                purged_nodes_rejoin=purged_nodes_rejoin,
-                clock=RealTimeClock(),
-            )
-            with cluster.client:
-                try:
-                    cluster.start()
-                    yield cluster
-                finally:
-                    cluster.stop()
-        finally:
-            stop_all(processes)
+        cluster = Cluster(
+            processes,
+            directory,
+            rehearsal=rehearsal,
+            purged_nodes_rejoin=purged_nodes_rejoin,
+            clock=RealTimeClock(),
+        )
+        ending.enter_context(cluster.client)
+        ending.callback(cluster.stop)
+        cluster.start()
+        yield cluster
 
 
 def _processes_of(
-    servers: Sequence[ServerFiles], settings: Mapping[str, Setting]
+    servers: Sequence[ServerFiles],
+    back_ports: Sequence[int],
+    settings: Mapping[str, Setting],
 ) -> list[ServerProcess]:
+    """Return the servers' processes; behind its proxy, each listens on one of `back_ports`."""
     environment = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith("NODESTATE_")
     }
     processes: list[ServerProcess] = []
-    for files in servers:
+    for files, port in zip(servers, back_ports, strict=True):
         # A server gets no proxy if it uses TLS, which the proxy cannot read, or if the caller chose
         # its address.
         if files.scheme == "https" or "http" in settings:
             processes.append(ServerProcess(files, environment))
         else:
-            back = f"127.0.0.1:{take_free_ports(1)[0]}"
-            processes.append(SwitchedProcess(files, back, environment))
+            processes.append(SwitchedProcess(files, f"127.0.0.1:{port}", environment))
     return processes

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from nodestate.client.sync import LoopThread
 from nodestate.client.times import in_seconds
-from nodestate.local.processes import take_free_ports
+from nodestate.local.processes import release_ports, take_free_ports
 from nodestate.testing.forks import UnsharedLoop
 from nodestate.testing.own_node import OwnNode
 from nodestate.testing.proxy import (
@@ -246,7 +246,8 @@ class FaultProxy(HttpFaults):
                 "address: must be like http://127.0.0.1:4646, without TLS or a user"
             )
         back = parts.netloc if parts.port else f"{parts.netloc}:80"
-        front = f"127.0.0.1:{take_free_ports(1)[0]}"
+        (self._port,) = take_free_ports(1)
+        front = f"127.0.0.1:{self._port}"
         self.url = f"http://{front}{parts.path}"
         self._proxy = Proxy(front, back, self._choose)
         self._loop = LoopThread(
@@ -267,6 +268,7 @@ class FaultProxy(HttpFaults):
         if self._loop.is_running:
             self._loop.run(self._proxy.close())
         self._loop.stop()
+        release_ports([self._port])
 
 
 def check_count(name: str, value: object, least: int, most: float = math.inf) -> None:
