@@ -198,8 +198,15 @@ def codes_in(source: str | ast.Module, path: str) -> list[CodeType]:
 
     def inside(code: CodeType) -> Iterator[CodeType]:
         for one in code.co_consts:
-            if isinstance(one, CodeType) and not one.co_name.startswith("<"):
-                yield from [one] if one.co_flags & CO_NEWLOCALS else inside(one)
+            if not isinstance(one, CodeType):
+                continue
+            # The code of `def f[T]` or `class C[T]` is inside a scope for its type parameters.
+            is_generic = one.co_name.startswith("<generic parameters of ")
+            is_class = not one.co_flags & CO_NEWLOCALS
+            if is_generic or is_class:
+                yield from inside(one)
+            elif not one.co_name.startswith("<"):
+                yield one
 
     return list(inside(compile(source, Path(path).absolute(), "exec")))
 
