@@ -5,6 +5,7 @@ import errno
 import os
 import threading
 from contextlib import closing, suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -156,6 +157,22 @@ async def test_the_event_file_takes_no_room_that_was_freed_for_another_write(
         with pytest.raises(JournalError, match="No space left"):
             await events
         assert disk.files() == {"segment"}
+
+
+@pytest.mark.parametrize(
+    ("codes", "left"),
+    [([errno.EIO], {EVENT_FILE_NAME, HISTORY}), ([errno.ENOSPC, errno.EIO], {HISTORY})],
+)
+async def test_no_file_gives_way_to_another_error(small, monkeypatch, codes, left):
+    small.put(EVENT_FILE_NAME, 1)
+    small.put(HISTORY, 1)
+    errors = [OSError(code, os.strerror(code)) for code in codes]
+    monkeypatch.setattr(os, "pwrite", Mock(side_effect=errors))
+
+    with pytest.raises(JournalError, match="Input/output error"):
+        await prepare(small, "segment", 1)
+
+    assert small.files() == left
 
 
 async def test_a_write_that_fits_nowhere_fails_with_the_cause(small):

@@ -4,7 +4,8 @@ import psutil
 import pytest
 
 from nodestate.errors import SnapshotError
-from nodestate.local.processes import FREE_PORTS
+from nodestate.local import processes
+from nodestate.local.processes import FREE_PORTS, release_ports, take_free_ports
 from nodestate.testing import FaultProxy, running_cluster
 
 
@@ -22,6 +23,17 @@ def test_a_proxy_holds_its_port_only_until_its_block_ends():
 
     assert proxy.url == f"http://127.0.0.1:{port}"
     assert reserved_ports() == before
+
+
+def test_a_released_port_can_be_taken_again(monkeypatch):
+    (port,) = take_free_ports(1)
+    monkeypatch.setattr(processes, "FREE_PORTS", range(port, port + 1))
+    # Another process of this run may take the port between the two calls.
+    monkeypatch.setattr(processes, "_claim_port", lambda port, for_udp: True)
+
+    release_ports([port])
+
+    assert take_free_ports(1) == [port]
 
 
 @pytest.mark.slow
