@@ -650,19 +650,20 @@ class Administration:
     async def retire(self) -> None:
         """Transfer leadership before shutdown, to save an election timeout.
 
-        Does nothing unless this server leads and another voter is in contact. Returns when the
-        transfer ends, even if it has failed.
+        Does nothing unless this server leads and another voter is in contact. If a transfer fails,
+        as when its target exits, the best successor is chosen again. No voter is asked twice.
         """
         engine = self._replica.engine
-        if engine is None or not engine.is_leader():
-            return
-        successor = engine.best_successor()
-        if successor is None:
-            return
-        engine.begin_transfer(successor)
-        # A transfer has its own timeout.
-        while engine.is_transferring():
-            await self._replica.wait_for_change(POLL_S)
+        asked: set[str] = set()
+        while engine is not None and engine.is_leader():
+            successor = engine.best_successor()
+            if successor is None or successor in asked:
+                return
+            asked.add(successor)
+            engine.begin_transfer(successor)
+            # A transfer has its own timeout.
+            while engine.is_transferring():
+                await self._replica.wait_for_change(POLL_S)
 
     async def run(self) -> None:
         """Run autopilot whenever this server leads, until cancelled.

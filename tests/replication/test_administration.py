@@ -283,6 +283,39 @@ async def test_a_leader_that_is_about_to_stop_hands_over_and_a_follower_does_not
     assert elapsed_s < SETTINGS["election_timeout_s_min"]
 
 
+@with_cluster(5)
+async def test_a_leader_hands_over_to_another_voter_if_its_successor_exits(
+    cluster, leader
+):
+    await until(lambda: all_know_the_leader(cluster))
+    successor = leader.replica.engine.best_successor()
+    started_s = asyncio.get_running_loop().time()
+    cluster.kill(successor, has_power_loss=False)
+    assert leader.replica.engine.best_successor() == successor  # the news is under way
+
+    await leader.administration.retire()
+    await until(lambda: cluster.leader() not in (None, leader))
+
+    elapsed_s = asyncio.get_running_loop().time() - started_s
+    assert elapsed_s < SETTINGS["election_timeout_s_min"]
+
+
+@with_cluster()
+async def test_a_leader_stops_after_one_try_for_each_voter(
+    cluster, leader, monkeypatch
+):
+    await until(lambda: all_know_the_leader(cluster))
+    for server in cluster.servers.values():
+        monkeypatch.setattr(server.replica.engine, "campaign_at_once", Mock())
+    started_s = asyncio.get_running_loop().time()
+
+    await leader.administration.retire()
+
+    elapsed_s = asyncio.get_running_loop().time() - started_s
+    assert cluster.leader() is leader
+    assert elapsed_s < 3 * SETTINGS["election_timeout_s_max"]
+
+
 @with_cluster(1)
 async def test_a_single_server_stays_leader_when_it_retires(cluster, leader):
     await leader.administration.retire()
