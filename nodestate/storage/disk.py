@@ -333,7 +333,9 @@ class SystemDisk:
         if self._staged_events is not None:
             self._staged_events.give_way()
         with suppress(OSError):  # the write fails again, and tells its own error
-            self._directory.remove(EVENT_FILE_NAME)
+            if EVENT_FILE_NAME in self._directory.names():
+                self._directory.remove(EVENT_FILE_NAME)
+                log.warning("event history removed", reason="the disk is full")
 
     async def read_piece(self, name: str, offset: int, length: int) -> bytes:
         """Read a part of a file on the snapshots' thread."""

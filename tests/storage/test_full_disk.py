@@ -8,6 +8,7 @@ from contextlib import closing, suppress
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from nodestate.errors import JournalError
 from nodestate.storage.disk import SystemDisk
@@ -120,6 +121,33 @@ async def test_a_half_written_event_file_gives_way(small, write):
     with pytest.raises(JournalError):
         await events.append(b"more")
     assert small.files() == {"needed", HISTORY}
+
+
+async def test_the_removal_of_the_event_file_is_logged_once(small):
+    small.put(EVENT_FILE_NAME, 60)
+    small.put(HISTORY, 40)
+
+    with capture_logs() as lines:
+        await prepare(small, "first", 60)
+        await prepare(small, "second", 40)
+
+    assert [one["event"] for one in lines] == ["event history removed"]
+
+
+async def test_the_event_file_is_abandoned_only_while_no_write_makes_room(
+    small, monkeypatch
+):
+    """Both would close the file's descriptor."""
+    events = small.stage_file(EVENT_FILE_NAME)
+    was_locked = []
+    monkeypatch.setattr(
+        events, "_abandon", lambda: was_locked.append(small._room.lock.locked())
+    )
+
+    events.abandon()
+    await small.compute(lambda: None)
+
+    assert was_locked == [True]
 
 
 async def test_the_event_file_takes_no_room_from_the_history(small):
