@@ -246,8 +246,8 @@ class FaultProxy(HttpFaults):
                 "address: must be like http://127.0.0.1:4646, without TLS or a user"
             )
         back = parts.netloc if parts.port else f"{parts.netloc}:80"
-        (self._port,) = take_free_ports(1)
-        front = f"127.0.0.1:{self._port}"
+        self._ports = take_free_ports(1)
+        front = f"127.0.0.1:{self._ports[0]}"
         self.url = f"http://{front}{parts.path}"
         self._proxy = Proxy(front, back, self._choose)
         self._loop = LoopThread(
@@ -268,7 +268,8 @@ class FaultProxy(HttpFaults):
         if self._loop.is_running:
             self._loop.run(self._proxy.close())
         self._loop.stop()
-        release_ports([self._port])
+        release_ports(self._ports)
+        self._ports = []  # by a second exit, another proxy may have reserved the port
 
 
 def check_count(name: str, value: object, least: int, most: float = math.inf) -> None:
