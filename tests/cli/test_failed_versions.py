@@ -1,7 +1,11 @@
 """Tests that `job scale` and `job start` ask a person before they roll out a failed version."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
+from nodestate.client.work import Jobs
+from nodestate.errors import ResponseError
 from tests.cli.conftest import Keyboard, run_at
 from tests.fakes import Terminal
 from tests.server.api.leading import running_site, service
@@ -64,6 +68,38 @@ async def test_a_version_that_was_deployed_is_scaled_without_a_question(site):
     ran = await at_terminal(site, "job scale -detach web 4")
 
     assert (ran.code, QUESTION in ran.out) == (0, False)
+
+
+async def test_a_version_that_is_still_being_deployed_is_no_failed_version(site):
+    await site.begin(service("better"))
+
+    ran = await at_terminal(site, "job scale -detach web 4")
+
+    assert QUESTION not in ran.out
+
+
+async def test_the_way_back_is_never_a_stopped_version(site):
+    await site.api.ask("DELETE", "/v1/job/web")
+    marked = {"JobID": "web", "JobVersion": 1, "Stable": True}
+    assert (await site.api.put("/v1/job/web/stable", marked)).status == 200
+    await fail(site, service("bad"))
+
+    ran = await at_terminal(site, "job scale -detach web 4")
+
+    assert "nodestate job revert 'web' 0" in ran.out
+
+
+@pytest.mark.parametrize(("status", "code"), [(403, 0), (500, 1)])
+async def test_only_a_lack_of_permission_to_read_the_deployment_is_passed_over(
+    site, monkeypatch, status, code
+):
+    await fail(site, service("bad"))
+    refusal = ResponseError(status, "no")
+    monkeypatch.setattr(Jobs, "deployment", AsyncMock(side_effect=refusal))
+
+    ran = await at_terminal(site, "job scale -detach web 4")
+
+    assert (ran.code, QUESTION in ran.out) == (code, False)
 
 
 @pytest.mark.parametrize(

@@ -438,6 +438,12 @@ def test_rows_between_two_stray_quotes_are_a_bad_row(rows, separator):
     assert (bad.place, "stray quotes" in bad.error, last.name) == ("line 2", True, "d")
 
 
+def test_spaces_behind_the_separators_of_earlier_rows_show_up_stray_quotes():
+    bad, _ = read('Name, IP, Note\n"a, , \nb, , 19"\nd, , x').machines
+
+    assert "stray quotes" in bad.error
+
+
 @pytest.mark.parametrize("separator", ",;")
 @pytest.mark.parametrize(
     "text",

@@ -127,6 +127,17 @@ async def test_a_part_that_cannot_be_obeyed_is_named_in_a_400_that_changes_nothi
     assert api.services.view.applied_index() == index
 
 
+async def test_a_request_for_a_file_warns_only_of_other_such_requests_parameters(api):
+    api.services.agents = QuietAgents()
+    await fill(api)
+    allocation = min(api.replica.state().allocations)
+    path = f"/v1/client/fs/stat/{allocation}?path=a&task=web&namespace=default"
+
+    _, warnings = await warnings_of(api, "GET", path)
+
+    assert warnings == ['parameter "task" has no effect here']
+
+
 async def test_a_release_refuses_changed_items_and_takes_the_variable_as_it_was_read(
     api,
 ):

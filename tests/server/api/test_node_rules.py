@@ -354,3 +354,14 @@ async def test_doctor_names_a_stored_rule_whose_filter_no_longer_compiles(api):
     assert "rule old" in titles["rule-person"]
     assert "is not UTF-8" in titles["rule-person"]
     assert "unhealthy-nodes" in titles
+
+
+async def test_doctor_goes_on_to_the_rules_after_one_with_an_invalid_filter(api):
+    for name in ("first", "second"):
+        rule = NodeRule(name=name, condition="disk", filter=r'Meta.site == "caf\xe9"')
+        api.replica.apply(UpsertNodeRule(at_ns=api.clock.now_ns(), rule=rule))
+
+    answer = await api.get("/v1/status/doctor")
+
+    assert "rule first has" in answer.text
+    assert "rule second has" in answer.text
