@@ -7,7 +7,7 @@ A hold keeps a node ineligible ("closed") in the name of an owner, and may drain
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.fsm import drains
@@ -53,7 +53,7 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
-from nodestate.model.versions import REBOOTS_VERSION
+from nodestate.model.versions import DRAINED_SHUTDOWNS_VERSION, REBOOTS_VERSION
 
 PLACED: Final = "Node hold placed"
 CHANGED: Final = "Node hold updated"
@@ -88,7 +88,7 @@ def decide_set_hold(
         until=Timestamp(command.until_ns),
         drain=_drain_of(node, known, command),
         meta=dict(sorted(command.meta.items())) if command.meta else None,
-        wait=command.wait_ns if state.version >= REBOOTS_VERSION else UNSET,
+        wait=_wait_of(state, known, command),
     )
     if known is not None:
         hold = replace(hold, since=known.since, ready_index=known.ready_index)
@@ -141,6 +141,24 @@ def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy
             start_first=asked.start_first,
         )
     return drains.strategy_from(node, asked, command.at_ns)
+
+
+def _wait_of(state: State, known: Hold | None, command: SetHold) -> int | UnsetType:
+    """Return how long work waits for the node after its shutdown; other holds ask for no wait.
+
+    Nothing waits if all work is marked to leave before the shutdown begins. A forced drain ends
+    before the scheduler has stopped that work. With a wait, the work would move only if it found
+    room, and otherwise start again on the drained node.
+    """
+    if state.version < REBOOTS_VERSION or command.wait_ns is UNSET:
+        return UNSET
+    if state.version < DRAINED_SHUTDOWNS_VERSION or known is not None:
+        return command.wait_ns
+    live = [one for one in state.allocations_on(command.key) if not one.is_terminal]
+    # A drain may leave system jobs where they are.
+    work = [one for one in live if one.is_migrating or not one.job_type.is_daemon]
+    is_all_leaving = bool(work) and all(one.is_migrating for one in work)
+    return UNSET if is_all_leaving else command.wait_ns
 
 
 def _holders(node: Node) -> Sequence[Hold]:

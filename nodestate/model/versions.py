@@ -201,6 +201,8 @@ SAFE_RESTORES_VERSION: Final = 13
 """A restore can require that the cluster has nothing to lose, and undoes no rotation of keys."""
 STRICT_JOBS_VERSION: Final = 13
 """A job version says whether it must run as written (`Job.strict`)."""
+DRAINED_SHUTDOWNS_VERSION: Final = 13
+"""A shutdown keeps no work that a finished drain has marked to leave."""
 LATEST_VERSION: Final = 13
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 12

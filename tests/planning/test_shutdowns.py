@@ -22,7 +22,11 @@ from nodestate.model.job import (
     ReschedulePolicy,
 )
 from nodestate.model.node import DrainStrategy, NodeStatus
-from nodestate.model.versions import LATE_DECISIONS_VERSION, LATEST_VERSION
+from nodestate.model.versions import (
+    DRAINED_SHUTDOWNS_VERSION,
+    LATE_DECISIONS_VERSION,
+    LATEST_VERSION,
+)
 from nodestate.planning.deployments import view_deployment
 from tests.build import SECOND_NS, group, job, new_state
 from tests.planning.clusters import roomy
@@ -320,6 +324,51 @@ def test_an_operators_drain_beside_the_shutdown_moves_everything(fields, is_befo
         cluster.shut_down().drain(0, deadline_s=-1).rest()
 
     assert not cluster.kept_ids()
+
+
+def drained_but_not_yet_stopped(cluster):
+    """Complete a forced drain of node 0, while the scheduler has yet to stop its work."""
+    cluster.drain(0, deadline_s=-1)
+    while cluster.node.drain_strategy is not None:
+        assert cluster.move()
+    assert cluster.kept_ids() == cluster.ids
+    return cluster
+
+
+@pytest.mark.parametrize("drain", [DRAIN, None])
+@pytest.mark.parametrize(("kind", "fields"), [(SERVICE, {}), (BATCH, {}), *STAYING])
+def test_a_shutdown_just_after_a_drains_end_keeps_no_work(kind, fields, drain):
+    cluster = Rebooting(work(kind, **fields), has_spare=False)
+
+    drained_but_not_yet_stopped(cluster).shut_down(drain).go_down().boot()
+
+    assert not cluster.kept_ids()
+
+
+def test_an_older_state_keeps_drained_work_through_a_shutdown():
+    cluster = Rebooting(work(), has_spare=False, version=DRAINED_SHUTDOWNS_VERSION - 1)
+
+    drained_but_not_yet_stopped(cluster).shut_down().go_down().boot()
+
+    assert cluster.kept_ids() == cluster.ids
+
+
+def test_one_allocation_that_is_told_to_move_does_not_end_the_wait_of_the_others():
+    cluster = Rebooting(work(count=2, **STICKY), has_spare=True)
+    cluster.do(MarkAllocations, ids=(cluster.ids[0],))
+
+    cluster.shut_down().go_down().boot()
+
+    assert cluster.kept_ids() == cluster.ids[1:]
+
+
+def test_a_second_shutdown_keeps_the_work_that_the_first_has_marked():
+    cluster = Rebooting(work(), has_spare=False).shut_down().go_down()
+    assert cluster.old.is_migrating
+
+    cluster.set_status(0, NodeStatus.READY).shut_down().go_down().boot()
+
+    assert cluster.kept_ids() == cluster.ids
 
 
 def test_work_awaits_no_reboot_of_a_node_that_was_down_before_its_shutdown():
