@@ -68,7 +68,7 @@ def leaves_out_the_grace(patch: Patches) -> None:
 @flaw(WAITED_FOR, SILENCE, 0)
 def never_doubts_the_network(patch: Patches) -> None:
     """Nodes that fall silent together are marked down, though the network may have failed."""
-    patch.put(Doubts, "covers", lambda *_: False)
+    patch.put(Doubts, "protects", lambda *_: False)
 
 
 @flaw(WAITED_FOR, SILENCE, 0)

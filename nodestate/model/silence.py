@@ -8,7 +8,8 @@ from nodestate.model.node import LastDrain, Record
 class Silence(Record, frozen=True, kw_only=True):
     """The latest time in which a node was down or disconnected; see `fsm.returns`.
 
-    Only a node that a doubt can cover has this record. It is in no answer of the API.
+    Only a node that the leader protects (`Doubts.protects`) has this record. It is in no answer of
+    the API.
     """
 
     job_versions: dict[str, int] = msgspec.field(default_factory=dict)

@@ -308,6 +308,19 @@ def test_work_is_lost_and_replaced_when_the_wait_for_its_nodes_reboot_ends(
     assert [one.node_key for one in cluster.live()] == [cluster.key(1)]
 
 
+@pytest.mark.parametrize("away_ns", [WAIT_NS - 1, WAIT_NS])
+@pytest.mark.parametrize("fields", [{}, STICKY])
+def test_unreplaced_work_runs_on_if_its_node_fell_silent_in_the_shutdown(
+    fields, away_ns
+):
+    cluster = Rebooting(work(**fields), has_spare=False).shut_down(None)
+    cluster.do(MissHeartbeats, keys=(cluster.key(0),), keeps_work=True).rest()
+
+    cluster.after(away_ns).boot()
+
+    assert cluster.kept_ids() == cluster.ids
+
+
 def test_a_hold_without_a_drain_does_not_end_the_wait_for_a_reboot():
     cluster = Rebooting(work(**STICKY), has_spare=True).shut_down().go_down()
 

@@ -40,9 +40,16 @@ class Doubts(LeaderService):
         self._generation: int | None = None
 
     def covers(self, node: Node) -> bool:
-        """Say whether the node's work would be waited for in a doubt."""
+        """Say whether the node's work would be waited for in a doubt.
+
+        The silence of a node that shuts down is expected, and says nothing about the network.
+        """
+        return self.protects(node) and hold_of(node, SHUTDOWN) is None
+
+    def protects(self, node: Node) -> bool:
+        """Say whether the node gets a `Silence` when it misses its heartbeat (`fsm.returns`)."""
         config = self._term.config
-        if not config.network_doubt_s or hold_of(node, SHUTDOWN):
+        if not config.network_doubt_s:
             return False
         if node.shows_life:
             return True

@@ -338,17 +338,18 @@ class Heartbeats(LeaderService):
         """Judge the nodes, and propose one entry for each kind of verdict."""
         nodes = self._term.view.state().ordinary_nodes
         keys = [key for key in keys if key in nodes and self._contacts.is_overdue(key)]
-        covered = {
+        protected = {
             key
             for key in keys
-            if self.doubts.covers(nodes[key]) and not self._contacts.is_silenced(key)
+            if self.doubts.protects(nodes[key]) and not self._contacts.is_silenced(key)
         }
+        covered = {key for key in protected if self.doubts.covers(nodes[key])}
         judgements = self._contacts.pass_judgement(keys, covered)
         down = [key for key in keys if judgements[key] is Judgement.DOWN]
         doubted = [key for key in keys if judgements[key] is Judgement.DOUBTED]
-        await self._propose_batch([key for key in down if key not in covered])
+        await self._propose_batch([key for key in down if key not in protected])
         await self._propose_batch(
-            [key for key in down if key in covered], keeps_work=True
+            [key for key in down if key in protected], keeps_work=True
         )
         doubt_ns = round(self._term.config.network_doubt_s * NANOSECONDS)
         await self._propose_batch(doubted, keeps_work=True, doubt_ns=doubt_ns)

@@ -83,6 +83,22 @@ async def test_a_network_doubt_covers_no_node_that_shut_down_or_was_silenced_on_
         assert (fleet.down, fleet.doubted) == ({1, 2, 3, 4}, {3, 4})
 
 
+@pytest.mark.parametrize(("doubt_s", "is_protected"), [(600.0, True), (0.0, False)])
+async def test_a_node_that_falls_silent_in_its_shutdown_returns_like_any_other(
+    doubt_s, is_protected
+):
+    async with living(network_doubt_s=doubt_s) as fleet:
+        await fleet.join(1)
+        held = replace(fleet.world.node(1), holds=(Hold(owner=SHUTDOWN),))
+        fleet.world.replica.state().put_at(State.nodes, key(1), held)
+        fleet.freeze(1)
+
+        await fleet.run(DOWN_S)
+
+        assert fleet.down == {1}
+        assert (key(1) in fleet.world.replica.state().silences) is is_protected
+
+
 async def test_nodes_that_die_one_after_the_other_raise_no_network_doubt():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
