@@ -320,7 +320,12 @@ async def _demand_progress(stage: SimulatedStage) -> None:
         if problem:
             cluster.judge.blame(PROGRESS, f"a write on {name} after healing: {problem}")
 
-    if await stage.wait_until(stage.is_whole, SETTLE_S_MAX):
+    def has_leader_emerged() -> bool:
+        # A leader that wakes from a pause may not know yet that a later election has begun.
+        terms = {one.replica.status().term for one in stage.members()}
+        return stage.is_whole() and len(terms) == 1
+
+    if await stage.wait_until(has_leader_emerged, SETTLE_S_MAX):
         await asyncio.gather(*map(write, stage.members()))
         if await stage.wait_until(stage.is_whole, SETTLE_S_MAX):
             return
