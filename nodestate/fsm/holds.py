@@ -148,16 +148,15 @@ def _wait_of(state: State, known: Hold | None, command: SetHold) -> int | UnsetT
 
     Nothing waits if all work is marked to leave before the shutdown begins. A forced drain ends
     before the scheduler has stopped that work. With a wait, the work would move only if it found
-    room, and otherwise start again on the drained node.
+    room, and otherwise start again on the drained node. The wait is the whole node's, so one
+    unmarked allocation keeps it, such as a system job that the drain has ignored.
     """
     if state.version < REBOOTS_VERSION or command.wait_ns is UNSET:
         return UNSET
     if state.version < DRAINED_SHUTDOWNS_VERSION or known is not None:
         return command.wait_ns
     live = [one for one in state.allocations_on(command.key) if not one.is_terminal]
-    # A drain may leave system jobs where they are.
-    work = [one for one in live if one.is_migrating or not one.job_type.is_daemon]
-    is_all_leaving = bool(work) and all(one.is_migrating for one in work)
+    is_all_leaving = bool(live) and all(one.is_migrating for one in live)
     return UNSET if is_all_leaving else command.wait_ns
 
 

@@ -202,7 +202,7 @@ SAFE_RESTORES_VERSION: Final = 13
 STRICT_JOBS_VERSION: Final = 13
 """A job version says whether it must run as written (`Job.strict`)."""
 DRAINED_SHUTDOWNS_VERSION: Final = 13
-"""A shutdown keeps no work that a finished drain has marked to leave."""
+"""A shutdown has no wait if all of the node's work is marked to leave already."""
 LATEST_VERSION: Final = 13
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 12

@@ -375,6 +375,23 @@ def test_one_allocation_that_is_told_to_move_does_not_end_the_wait_of_the_others
     assert cluster.kept_ids() == cluster.ids[1:]
 
 
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_system_job_that_is_not_marked_still_waits_for_its_node(is_drained):
+    cluster = Rebooting(work(), has_spare=False)
+    cluster.register(job("agent", group(migrate=None), type=JobType.SYSTEM)).rest()
+    (system,) = [one for one in cluster.on(0) if one.job_type is JobType.SYSTEM]
+    if is_drained:
+        cluster.drain(0, deadline_s=-1, ignore_system_jobs=True)
+        while cluster.node.drain_strategy is not None:
+            assert cluster.move()
+    else:
+        cluster.do(MarkAllocations, ids=tuple(cluster.ids))
+
+    cluster.shut_down().go_down().boot()
+
+    assert system.id in cluster.kept_ids()
+
+
 def test_a_second_shutdown_keeps_the_work_that_the_first_has_marked():
     cluster = Rebooting(work(), has_spare=False).shut_down().go_down()
     assert cluster.old.is_migrating
