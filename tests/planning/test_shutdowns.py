@@ -378,7 +378,9 @@ def test_one_allocation_that_is_told_to_move_does_not_end_the_wait_of_the_others
 @pytest.mark.parametrize("is_drained", [False, True])
 def test_a_system_job_that_is_not_marked_still_waits_for_its_node(is_drained):
     cluster = Rebooting(work(), has_spare=False)
-    cluster.register(job("agent", group(migrate=None), type=JobType.SYSTEM)).rest()
+    cluster.register(
+        job("agent", group(count=1, migrate=None), type=JobType.SYSTEM)
+    ).rest()
     (system,) = [one for one in cluster.on(0) if one.job_type is JobType.SYSTEM]
     if is_drained:
         cluster.drain(0, deadline_s=-1, ignore_system_jobs=True)
