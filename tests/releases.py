@@ -30,6 +30,7 @@ RELEASES = (
     Release("cdb8d75", "0.10.0", 11),
     Release("9c527ba", "0.11.0", 11),
     Release("b2b676e", "0.12.0", 12),
+    Release("925748f", "0.13.0", 13),
 )
 
 

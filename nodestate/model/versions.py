@@ -11,8 +11,8 @@ is left out of snapshots and digests. The default must mean what older entries m
 
 Releases and their versions: 0.1.0 has 3 (commit ed888dc) or 4 (commit 1855ed5), 0.2.0 has 5,
 0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, 0.6.0 has 9, 0.7.0 and 0.8.0 have 10, 0.9.0 to 0.11.0
-have 11, 0.12.0 has 12, and 0.13.0 has 13. `/v1/agent/self` shows the cluster's version as
-`state_version`, and the newest that the server knows as `state_version_max`.
+have 11, 0.12.0 has 12, 0.13.0 has 13, and 0.14.0 has 14. `/v1/agent/self` shows the cluster's
+version as `state_version`, and the newest that the server knows as `state_version_max`.
 """
 
 from collections.abc import Iterable
@@ -203,9 +203,9 @@ STRICT_JOBS_VERSION: Final = 13
 """A job version says whether it must run as written (`Job.strict`)."""
 DRAINED_SHUTDOWNS_VERSION: Final = 13
 """A shutdown has no wait if all of the node's work is marked to leave already."""
-LATEST_VERSION: Final = 13
+LATEST_VERSION: Final = 14
 """The newest version of the state that this code knows."""
-OLDEST_LIVE_VERSION: Final = 12
+OLDEST_LIVE_VERSION: Final = 13
 """The version of the previous release. No command but `RaiseVersion` is proposed below it, so
 handlers of writes, the leader and the planner know no older rules.
 

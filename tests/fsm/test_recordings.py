@@ -33,6 +33,7 @@ PINNED = {
     "93be210-v10": (10, 84),
     "ee97fea-v11": (11, 84),
     "b2b676e-v12": (12, 84),
+    "925748f-v13": (13, 84),
 }
 # The records of ed888dc have fewer fields than any later release writes, so its states
 # are compared after loading. The newest comes first, since a sliced sweep keeps that one.

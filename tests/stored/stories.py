@@ -266,3 +266,35 @@ def inventory(user, name):
     user.put("/v1/nodes", {"Node": machine})
     for status in ("Down", "Ready"):
         user.put("/v1/nodes/heartbeat", {status: [name]})
+
+
+@since(13)
+def alerts(user, name):
+    user.join(name, name)
+    labels = {"alertname": "Hot", "instance": name}
+    alert = {"status": "firing", "labels": labels, "annotations": {"summary": "fan"}}
+    body = {"version": "4", "groupKey": name, "alerts": [alert]}
+    user.send("POST", "/v1/nodes/alertmanager", body)
+
+
+@since(13)
+def reverts(user, name):
+    user.join(name, name)
+    for version in "01":
+        user.run(job(name, name, task={"Env": {"V": version}}))
+    body = {"JobID": name, "JobVersion": 0, "Counts": {"app": 2}}
+    user.put(f"/v1/job/{name}/revert", body)
+    user.obey(name)
+
+
+@since(13)
+def migrations(user, name):
+    """A drain is complete, although its replacement has yet to copy the disk."""
+    user.join(name, name)
+    user.run(job(name, name, group={"EphemeralDisk": {"SizeMB": 10, "Migrate": True}}))
+    (old,) = user.allocations(name)
+    user.join(f"{name}-spare", name)
+    user.put(at(name, "drain"), {"DrainSpec": {"Deadline": 0}})
+    until(lambda: len(user.allocations(name)) == 2)
+    user.report(old, "complete", "Started", "Killing", "Killed")
+    until(lambda: not user.get(f"/v1/node/{id_of(name)}")["Drain"])

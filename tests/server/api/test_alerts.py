@@ -18,6 +18,7 @@ from nodestate.model.node import CONDITIONS_MAX
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.server.api.endpoints.alerts import SKIPPED_SHOWN_MAX, WRITES_AT_ONCE_MAX
+from tests.fakes import as_old_release
 from tests.fsm.acls import delete_tokens, uuid
 from tests.fsm.saving import load, pieces_of
 from tests.server.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
@@ -548,8 +549,9 @@ async def test_an_alert_of_a_renamed_node_lasts_until_it_is_resolved(api):
 
 async def test_an_alert_from_before_the_upgrade_counts_as_heard_of_from_its_start(api):
     api.replica.state().settings[VERSION] = StateVersion(number=12)
-    await hold_for_alert(api)
-    await notify_group(api, firing(instance="web2"))
+    with as_old_release():
+        await hold_for_alert(api)
+        await notify_group(api, firing(instance="web2"))
     assert await told(api) == FULL
     assert "AlertsHeardUntil" not in (await conditions(api))["DiskFull"]
     api.replica.state().settings[VERSION] = StateVersion(number=LATEST_VERSION)

@@ -8,10 +8,9 @@ from nodestate.model.acl import ACLPolicy
 from nodestate.model.command import AddRestorePiece, FinishRestore
 from nodestate.model.holds import SHUTDOWN, with_holds
 from nodestate.model.node_rule import NodeRule
-from nodestate.model.versions import SAFE_RESTORES_VERSION
 from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.storage.snapshot_format import SnapshotMeta
-from tests.build import external_body, new_state, set_version
+from tests.build import external_body, new_state
 from tests.fsm.saving import pieces_of
 from tests.fsm.work import job, register_job
 from tests.server.api.conftest import NODE_PATH, running_api
@@ -130,17 +129,10 @@ async def test_a_flag_refuses_the_snapshot_even_in_an_empty_cluster(api, foreign
     assert f"send {flag}=false, or" in refused.text
 
 
-@pytest.mark.parametrize(
-    ("version", "overtaken"),
-    [
-        (SAFE_RESTORES_VERSION, FinishRestore),
-        (SAFE_RESTORES_VERSION - 1, AddRestorePiece),
-    ],
-)
-async def test_a_write_that_races_with_the_restore_is_not_destroyed(version, overtaken):
-    content = file_of(pieces_of(new_state(version=version)), THEIRS)
+@pytest.mark.parametrize("overtaken", [AddRestorePiece, FinishRestore])
+async def test_a_write_that_races_with_the_restore_is_not_destroyed(overtaken):
+    content = file_of(pieces_of(new_state()), THEIRS)
     async with running_api() as api:
-        set_version(api.replica.state(), version)
         propose = api.proposer.propose
 
         async def overtaking(command, **how):

@@ -19,7 +19,7 @@ from nodestate.model.versions import SAFE_RESTORES_VERSION
 from nodestate.server.leader import rekeying
 from nodestate.storage.encryption import KEYRING_FILE, Cipher, ciphers_in
 from tests.build import set_version
-from tests.fakes import settle
+from tests.fakes import as_old_release, settle
 from tests.fsm.pooling import put_variable
 from tests.server.api.conftest import running_api
 from tests.server.api.leading import leading_api
@@ -370,15 +370,16 @@ async def test_a_restore_undoes_no_key_rotation(led, has_key):
     assert await states(led) == ["inactive"] * has_key + ["active"]
 
 
-async def test_a_restore_in_a_cluster_of_the_last_release_warns_of_an_undone_rotation():
+async def test_a_restore_in_an_older_state_undoes_a_rotation_and_warns():
     async with running_api() as api:
         set_version(api.replica.state(), SAFE_RESTORES_VERSION - 1)
-        await api.put("/v1/var/a", BODY)
-        snapshot, old = snapshot_of(api.replica.state()), key_of(api, "a")
-        assert WARNING not in (await restore(api, snapshot)).headers
-        await rotate(api)
+        with as_old_release():
+            await api.put("/v1/var/a", BODY)
+            snapshot, old = snapshot_of(api.replica.state()), key_of(api, "a")
+            assert WARNING not in (await restore(api, snapshot)).headers
+            await rotate(api)
 
-        assert "rotate -full" in (await restore(api, snapshot)).headers[WARNING]
+            assert "rotate -full" in (await restore(api, snapshot)).headers[WARNING]
         assert [*api.replica.state().root_keys] == [old]
 
 

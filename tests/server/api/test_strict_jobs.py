@@ -8,7 +8,7 @@ from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import RegisterJob
 from nodestate.model.job import Disconnect
 from nodestate.model.versions import STRICT_JOBS_VERSION, without_newer_fields
-from tests.build import group_body, job_body, set_version
+from tests.build import group_body, job_body
 from tests.server.api.working import add_namespaces, add_node, placed, schedule, submit
 
 OWN = {
@@ -209,16 +209,6 @@ async def test_servers_of_the_previous_release_are_sent_no_strict_job(api):
     older = without_newer_fields(job, STRICT_JOBS_VERSION - 1)
 
     assert (job.strict, older) == (True, replace(job, strict=UNSET))
-
-
-async def test_during_an_upgrade_a_job_is_told_which_secret_it_gets(api):
-    add_namespaces(api, "staging")
-    set_version(api.replica.state(), STRICT_JOBS_VERSION - 1)
-
-    task = {"Secrets": [SECRET]}
-    answer = await submit(api, Namespace="staging", TaskGroups=groups(task))
-
-    assert 'from the namespace "default"' in answer.json["Warnings"]
 
 
 async def test_the_schema_does_not_list_the_hidden_field(api):

@@ -7,12 +7,10 @@ from msgspec.structs import replace
 
 from nodestate.errors import RpcError
 from nodestate.fsm.state import State
-from nodestate.model.versions import AWAITED_CALLS_VERSION
 from nodestate.rpc.connection import Connection
 from nodestate.server.calls.cutting import SERVICE_DROPPED
-from tests.build import group_body, instance_body, set_version
+from tests.build import group_body, instance_body
 from tests.fakes import settle
-from tests.fsm.versions import around
 from tests.fsm.work import instance
 from tests.server.api.conftest import OTHER_ID
 from tests.server.api.guarding import IN_TEAM, OTHER_SECRET, guard
@@ -56,11 +54,7 @@ async def test_a_template_follows_what_an_agent_registers(served, running):
     assert not served.api.replica.state().services
 
 
-@around(AWAITED_CALLS_VERSION)
-async def test_upserts_that_overlap_make_nomads_agent_fetch_nothing_again(
-    served, version, is_new
-):
-    set_version(served.api.replica.state(), version)
+async def test_upserts_that_overlap_make_nomads_agent_fetch_nothing_again(served):
     agent = await served.join()
     offering = group_body(Services=[{"Name": "http", "Provider": "nomad"}])
     id_ = await served.place(TaskGroups=[offering])
@@ -80,7 +74,7 @@ async def test_upserts_that_overlap_make_nomads_agent_fetch_nothing_again(
     state = served.api.replica.state()
     assert state.allocations[id_].alloc_modify_index == index
     assert len(state.services) == 2
-    assert len(served.api.proposer.commands) - entry_count == (3 if is_new else 2)
+    assert len(served.api.proposer.commands) - entry_count == 3
 
 
 def service_calls(id_):

@@ -306,7 +306,7 @@ async def restore_snapshot(call: HttpCall) -> Reply:
         for text in filter(None, (foreign.text, unreadable.text)):
             call.warn(text)
         if may_write_with(backend.view.state(), retired):
-            # Only if the cluster or the snapshot has too old a state version: see `keep_rotation`.
+            # Only if the snapshot has too old a state version: see `keep_rotation`.
             call.warn(ROTATION_UNDONE)
         if max(uploaded.state.indexes.values()) > begun_index:
             call.warn(INDEXES_LOWERED)
@@ -497,9 +497,6 @@ async def _restore(
             await backend.keyring.store_on_majority(
                 ciphers.values(), call.remaining_s()
             )
-        if requires_empty:
-            # The final entry checks this too, but only from `SAFE_RESTORES_VERSION` on.
-            _refuse_unasked(call, {}, _foreign(call, uploaded))
     except NodestateError:
         await _abandon(call, restore_id)
         raise

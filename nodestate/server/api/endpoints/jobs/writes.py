@@ -46,7 +46,6 @@ from nodestate.model.event import JobRegistered
 from nodestate.model.job import PRIORITY_MAX, Job, JobKey
 from nodestate.model.outcome import NODE_POOL_OF_JOB_NOT_FOUND, Refused
 from nodestate.model.text import fault_list
-from nodestate.model.versions import STRICT_JOBS_VERSION
 from nodestate.planning.forecast import dry_run, forecast
 from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.launches import NO_TIME_LEFT, next_launch
@@ -253,9 +252,6 @@ async def _job_in_namespace(
     if repeats_old_version(call.backend.view.state(), job):
         submission = read(is_strict=False)
         job = replace(submission.job, namespace=job.namespace)
-    elif state.version < STRICT_JOBS_VERSION:
-        # Until all servers are upgraded, the job is stored without `strict`.
-        submission = submission._replace(warnings=read(is_strict=False).warnings)
     of_paths = filter(None, [path_warning(state, job)])
     return submission._replace(job=job).with_warning(*call.warnings, *of_paths)
 
