@@ -51,6 +51,7 @@ from nodestate.model.allocation import LOST, RUNNING, Allocation, Standing
 from nodestate.model.command import (
     BeginRestore,
     Command,
+    CompletedDrain,
     CompleteDrains,
     MarkAllocations,
     RegisterJob,
@@ -74,6 +75,7 @@ from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, DrainStrategy, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import Origin
 from nodestate.model.secrets import REDACTED
+from nodestate.model.versions import AWAITED_DISKS_VERSION
 from nodestate.raft.entries import Body, Envelope
 from nodestate.storage.snapshot_format import SnapshotScanner, decode_frame
 
@@ -403,6 +405,14 @@ def _has_work_to_drain(state: State, key: NodeKey, at_ns: int) -> bool:
     return bool(blockers or list(_left_unmarked(state, key, strategy)))
 
 
+def _is_extended(state: State, named: CompletedDrain, at_ns: int) -> bool:
+    """Say whether a drain was to end for its deadline, which is later now: a disk may be left."""
+    strategy = drain_of(state, named.key)
+    if strategy is None or state.version < AWAITED_DISKS_VERSION:
+        return False
+    return named.deadline_reached and not is_forced(strategy, at_ns)
+
+
 def without_early_ends(history: History, bodies: Mapping[int, Body]) -> History:
     """Return the history without each `END_DRAIN` that finds work left to drain.
 
@@ -427,6 +437,7 @@ def without_early_ends(history: History, bodies: Mapping[int, Body]) -> History:
                     state.nodes[one.key].id
                     for one in command.drains
                     if _has_work_to_drain(state, one.key, command.at_ns)
+                    or _is_extended(state, one, command.at_ns)
                 }
                 changes = tuple(x for x in changes if x.node not in unfinished_ids)
             machine.apply(state, entry.index, command, body.request())

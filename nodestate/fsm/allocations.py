@@ -25,6 +25,7 @@ from nodestate.fsm.disconnects import (
 )
 from nodestate.fsm.ends import failed_if_cut_short
 from nodestate.fsm.evaluations import AppliedEntry, make_evaluation
+from nodestate.fsm.firm_marks import decide_mark
 from nodestate.fsm.handovers import (
     copy_ids_of,
     decide_handovers,
@@ -567,7 +568,7 @@ def decide_mark_allocations(
 
     With `is_drain`, only the allocations that may move now are marked, and only a new mark creates
     an evaluation. With `is_paced`, a listed allocation that has waited for its copy is stopped if
-    the copy is available.
+    the copy is available. During a shutdown, a mark may be a stop (`firm_marks`).
     """
     found = [
         state.allocations[id_]
@@ -591,16 +592,11 @@ def decide_mark_allocations(
         transition = _merged(allocation.desired_transition, command.transition)
         if allocation.id in first_ids:
             transition = replace(transition, start_first=True)
-        if transition != allocation.desired_transition:
-            marked.append(
-                AllocationMarked(
-                    replace(
-                        allocation, desired_transition=transition, modify_index=index
-                    )
-                )
-            )
-        elif command.is_drain:
+        wished = replace(allocation, desired_transition=transition)
+        events = decide_mark(state, wished, entry, is_drain=command.is_drain)
+        if command.is_drain and not events:
             continue
+        marked += events
         kind = (allocation.job_type, allocation.job_priority)
         wanted.setdefault(
             allocation.job_key,

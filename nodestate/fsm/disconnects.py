@@ -94,13 +94,19 @@ def has_ended_early(allocation: Allocation, job: Job | None) -> bool:
 
 
 def stopped_by_agent_at_ns(
-    allocation: Allocation, job: Job | None, now_ns: int, version: int = LATEST_VERSION
+    allocation: Allocation,
+    job: Job | None,
+    now_ns: int,
+    version: int = LATEST_VERSION,
+    *,
+    missed_ns: int = 0,
 ) -> int:
     """Return the time by which a cut-off agent will have stopped the allocation by itself.
 
     Return 0 if the group has no `stop_after_client_disconnect` in `job`, the version that the
     allocation runs. The time counts from when the allocation became unknown or lost, or from
-    `now_ns` if it is neither yet. Rules of the state machine must pass the state's `version`.
+    `now_ns` if it is neither yet; or from `missed_ns` if that is later. Rules of the state machine
+    must pass the state's `version`.
     """
     group = None if job is None else job.group(allocation.task_group)
     if group is None:
@@ -118,7 +124,7 @@ def stopped_by_agent_at_ns(
     else:
         kill_ns = _longest_stop_ns(group.tasks)
     stop_ns = (group.shutdown_delay or 0) + max(kill_ns, KILL_NS_MIN)
-    return min(silent_since_ns + after_ns + stop_ns, TIME_NS_MAX)
+    return min(max(silent_since_ns, missed_ns) + after_ns + stop_ns, TIME_NS_MAX)
 
 
 def _in_order_of_stopping(group: TaskGroup) -> tuple[list[Task], ...]:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.allocations import is_forced, is_unfinished
 from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
+from nodestate.fsm.firm_marks import with_firm_marks
 from nodestate.fsm.handovers import decide_cancelled_moves, decide_changed_moves
 from nodestate.fsm.nodes import (
     add_node_events,
@@ -45,7 +46,7 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import NODE_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp
-from nodestate.model.versions import LATE_DECISIONS_VERSION
+from nodestate.model.versions import AWAITED_DISKS_VERSION, LATE_DECISIONS_VERSION
 
 SUBSYSTEM: Final = "Drain"
 STARTED: Final = "Node drain strategy set"
@@ -99,6 +100,7 @@ def decide_set_drain(
     updated = started(node, strategy, command, index, details)
     entry = AppliedEntry(index, command.at_ns, command.seed)
     moves = decide_changed_moves(state, command.key, strategy, entry)
+    moves = with_firm_marks(state, command.key, updated, moves, entry)
     if moves or (
         keeps_work_through_shutdown(state.nodes[command.key])
         and not keeps_work_through_shutdown(updated)
@@ -337,6 +339,9 @@ def decide_complete_drains(
             end = drain_end(strategy, work_to_drain(state, key), command.at_ns)
             if end is None or end.to_mark:
                 continue
+            is_extended = was_forced and not is_forced(strategy, command.at_ns)
+            if is_extended and state.version >= AWAITED_DISKS_VERSION:
+                continue  # only the leader knows whether the drain must wait for a disk
             # The drain counts as forced even if agents have ended the marked work by now. But check
             # the deadline again, because it may have been extended since the proposal.
             was_forced = was_forced and is_forced(strategy, command.at_ns)

@@ -76,7 +76,7 @@ def decide_handovers(
 ) -> list[Event]:
     """Stop those of the allocations that are outgoing and whose copy is available."""
     return [
-        _stopped(x, StopReason.MIGRATING, entry)
+        decide_stop(x, StopReason.MIGRATING, entry)
         for x in allocations
         if is_relieved(state, x)
     ]
@@ -98,7 +98,7 @@ def decide_cancelled_moves(
     is_shutdown = keeps_work_through_shutdown(state.nodes[key])
     for one in state.allocations_on(key):
         if is_relieved(state, one):
-            events.append(_stopped(one, StopReason.MIGRATING, entry))
+            events.append(decide_stop(one, StopReason.MIGRATING, entry))
         elif one.is_outgoing or (
             is_shutdown and one.is_migrating and not one.is_terminal
         ):
@@ -107,7 +107,7 @@ def decide_cancelled_moves(
             if not state.nodes[key].is_silent or is_in_doubt(state, one):
                 copy = state.allocations.get(next_id)
                 if copy is not None and not copy.is_server_terminal:
-                    events.append(_stopped(copy, StopReason.DRAIN_CANCELLED, entry))
+                    events.append(decide_stop(copy, StopReason.DRAIN_CANCELLED, entry))
                 transition = replace(transition, migrate=None)
                 next_id = ""
             unmarked = replace(
@@ -144,7 +144,7 @@ def decide_changed_moves(
     ]
 
 
-def _stopped(one: Allocation, reason: StopReason, entry: AppliedEntry) -> Event:
+def decide_stop(one: Allocation, reason: StopReason, entry: AppliedEntry) -> Event:
     stopped = replace(
         one,
         desired_status=STOP,

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm import drains
 from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
+from nodestate.fsm.firm_marks import with_firm_marks
 from nodestate.fsm.foreign_agents import HELD_OFF
 from nodestate.fsm.handovers import decide_cancelled_moves, decide_changed_moves
 from nodestate.fsm.nodes import (
@@ -53,7 +54,11 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
-from nodestate.model.versions import DRAINED_SHUTDOWNS_VERSION, REBOOTS_VERSION
+from nodestate.model.versions import (
+    DRAINED_SHUTDOWNS_VERSION,
+    FIRM_MARKS_VERSION,
+    REBOOTS_VERSION,
+)
 
 PLACED: Final = "Node hold placed"
 CHANGED: Final = "Node hold updated"
@@ -146,13 +151,12 @@ def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy
 def _wait_of(state: State, known: Hold | None, command: SetHold) -> int | UnsetType:
     """Return how long work waits for the node after its shutdown; other holds ask for no wait.
 
-    Nothing waits if all work is marked to leave before the shutdown begins. A forced drain ends
-    before the scheduler has stopped that work. With a wait, the work would move only if it found
-    room, and otherwise start again on the drained node. The wait is the whole node's, so one
-    unmarked allocation keeps it, such as a system job that the drain has ignored.
+    A node with a wait of zero is not to return, so it keeps no work, and hands its disks over.
     """
     if state.version < REBOOTS_VERSION or command.wait_ns is UNSET:
         return UNSET
+    if state.version >= FIRM_MARKS_VERSION:
+        return command.wait_ns or UNSET
     if state.version < DRAINED_SHUTDOWNS_VERSION or known is not None:
         return command.wait_ns
     live = [one for one in state.allocations_on(command.key) if not one.is_terminal]
@@ -314,6 +318,7 @@ def _with_evaluations(
             moves = decide_cancelled_moves(state, key, entry)
         else:
             moves = decide_changed_moves(state, key, node.drain_strategy, entry)
+        moves = with_firm_marks(state, key, node, moves, entry)
         has_wait_ended = keeps_work_through_shutdown(
             state.nodes[key]
         ) and not keeps_work_through_shutdown(node)

@@ -3,6 +3,7 @@
 The wait is stored in the node's `SHUTDOWN` hold, whose end time is set when the node goes down.
 Until the hold ends, no allocation is lost, and a stateless allocation moves only if another node
 has room. The wait also ends if another owner's hold drains the node (`with_holds`).
+`firm_marks` keeps work that was sent away from waiting too.
 """
 
 from typing import Protocol
@@ -49,6 +50,12 @@ def keeps_work_through_shutdown(node: Node | None) -> bool:
         return False
     # A hold that was placed on a silent node never gets an end, so nothing may wait for it.
     return bool(hold.until.ns) or not node.is_silent
+
+
+def has_wait(node: Node) -> bool:
+    """Say whether the node has a `SHUTDOWN` hold whose `wait` is set, even if nothing waits yet."""
+    hold = hold_of(node, SHUTDOWN)
+    return hold is not None and hold.wait is not UNSET
 
 
 def stays(view: WorkView, one: Allocation) -> bool:

@@ -23,6 +23,7 @@ from nodestate.fsm.registry import decides
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     LOST,
+    PENDING,
     RUNNING,
     STOP,
     Allocation,
@@ -43,6 +44,7 @@ from nodestate.model.outcome import ALLOCATION_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.start_first import is_exclusive, starts_first
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import (
+    AWAITED_DISKS_VERSION,
     DONE_WORK_VERSION,
     HARMLESS_RETURNS_VERSION,
     HUNG_BATCH_VERSION,
@@ -72,6 +74,7 @@ def with_waits(
     if state.version < WAITS_VERSION:
         return events
     instances: dict[InstanceName, dict[str, Allocation]] = {}
+    overtaken_ids: set[str] = set()
     for event in events:
         if isinstance(event, AllocationChanged):
             one = event.allocation
@@ -84,11 +87,15 @@ def with_waits(
             same_instance[one.id] = one
             if isinstance(event, AllocationRemoved):
                 del same_instance[one.id]
+            elif heir := _overtaken_heir(state, one):
+                same_instance.setdefault(heir.id, heir)
+                overtaken_ids.add(heir.id)
     written: dict[str, Allocation] = {}
     for same_instance in instances.values():
         for one in same_instance.values():
             is_new = one.id not in state.allocations
-            if one.waits_for or (is_new and len(same_instance) > 1):
+            is_due = one.waits_for or one.id in overtaken_ids
+            if is_due or (is_new and len(same_instance) > 1):
                 changed = _with_updated_wait(state, one, same_instance, index, at_ns)
                 if changed:
                     written[one.id] = replace(
@@ -106,6 +113,22 @@ def with_waits(
         else:
             rewritten.append(event)
     return [*rewritten, *map(AllocationUpdated, added.values())]
+
+
+def _overtaken_heir(state: State, one: Allocation) -> Allocation | None:
+    """Return the pending replacement of batch work that has finished after all.
+
+    A replacement may be pending for minutes without a `waits_for`, as for a silent node's disk.
+    """
+    if not one.next_allocation or state.version < AWAITED_DISKS_VERSION:
+        return None
+    if not is_work_over(state, one):
+        return None
+    heir = one
+    for _ in range(EARLIER_RUNS_MAX):
+        heir = state.allocations.get(heir.next_allocation, heir)
+    is_pending = heir.client_status == PENDING and not heir.is_terminal
+    return heir if is_pending and heir.version_key == one.version_key else None
 
 
 def _with_updated_wait(

@@ -202,7 +202,13 @@ SAFE_RESTORES_VERSION: Final = 13
 STRICT_JOBS_VERSION: Final = 13
 """A job version says whether it must run as written (`Job.strict`)."""
 DRAINED_SHUTDOWNS_VERSION: Final = 13
-"""A shutdown has no wait if all of the node's work is marked to leave already."""
+"""Only in this version, a shutdown has no wait if all of the node's work is marked to leave."""
+FIRM_MARKS_VERSION: Final = 14
+"""During a shutdown, work that a drain or `alloc stop` sends away is stopped at once. A shutdown
+with a wait of zero drains its node like any other drain."""
+AWAITED_DISKS_VERSION: Final = 14
+"""A drain is not completed for a deadline that has been extended since: it may wait for a disk. A
+pending replacement, which may wait for a disk too, is stopped if its batch work finishes."""
 LATEST_VERSION: Final = 14
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 13

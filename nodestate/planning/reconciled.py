@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from nodestate.fsm.availability import is_canary
 from nodestate.fsm.disconnects import (
+    disconnect_of,
     has_ended_early,
     is_in_doubt,
     is_left_to_doubt,
@@ -143,8 +144,22 @@ class ReconcilerInput(NamedTuple):
         return absence_of(unknown, node, job, self.evaluation.id, self.now_ns)
 
     def stopped_at_ns(self, lost: Allocation) -> int:
-        """Return when the agent must have stopped a lost allocation; 0 if it never will."""
-        return stopped_by_agent_at_ns(lost, self.view.job_of(lost), self.now_ns)
+        """Return when the agent must have stopped a lost allocation; 0 if it never will.
+
+        A node may return and fall silent again before its agent has read the stop. The agent then
+        counts from its last contact.
+        """
+        job = self.view.job_of(lost)
+        if not disconnect_of(lost, job).stop_on_client_after:
+            return 0
+        missed_ns = max((x.at_ns for x in self._missed_heartbeats(lost)), default=0)
+        return stopped_by_agent_at_ns(lost, job, self.now_ns, missed_ns=missed_ns)
+
+    def _missed_heartbeats(self, one: Allocation) -> list[Moment]:
+        node = self.view.node(one.node_key)
+        events = (node.events or ()) if node else ()
+        missed = (x for x in events if x.message == HEARTBEAT_MISSED)
+        return [Moment(x.create_index, x.timestamp.ns) for x in missed]
 
     def ran_until(self, one: Allocation) -> Moment:
         """Return the last moment at which the allocation is known to have run its instance.
@@ -161,11 +176,7 @@ class ReconcilerInput(NamedTuple):
             return began
         if not self._is_rewritten(one):
             return Moment(one.alloc_modify_index, one.modify_time)
-        missed = [
-            Moment(x.create_index, x.timestamp.ns)
-            for x in self.view.nodes[one.node_key].events or ()
-            if x.message == HEARTBEAT_MISSED
-        ]
+        missed = self._missed_heartbeats(one)
         written = Moment(one.alloc_modify_index, one.modify_time)
         return max([began, *(x for x in missed if x <= written)])
 

@@ -16,6 +16,7 @@ from nodestate.model.allocation import (
     Allocation,
     StopReason,
 )
+from nodestate.model.evaluation import Trigger
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped
 from nodestate.planning.disconnects import Absence
@@ -215,10 +216,12 @@ def _classify_terminal(
     elif is_batch and allocation.job_version < job.version:
         return
     elif inputs.has_ended_early(allocation):
-        if not allocation.is_server_terminal:
+        if _awaits_node(inputs, allocation):
+            sets.kept.append(allocation)
+        elif not allocation.is_server_terminal:
             sets.vacated[allocation.name] = allocation
     elif allocation.is_server_terminal:
-        if is_batch and _is_last_run(group, allocation):
+        if is_batch and _is_last_run(inputs, group, allocation):
             sets.ended.append(allocation)
     elif allocation.client_status == COMPLETE:
         sets.kept.append(allocation)
@@ -226,16 +229,33 @@ def _classify_terminal(
         _classify_failed(inputs, group, allocation, sets)
 
 
-def _is_last_run(group: TaskGroup, stopped: Allocation) -> bool:
+def _awaits_node(inputs: ReconcilerInput, ended: Allocation) -> bool:
+    """Say whether the replacement of an ended allocation with state waits for the node's boot.
+
+    Batch work does not wait, because the node's return would not evaluate its job. Neither does
+    work that was sent away.
+    """
+    return not (ended.is_finished or ended.is_migrating) and stays(inputs.view, ended)
+
+
+def _is_last_run(
+    inputs: ReconcilerInput, group: TaskGroup, stopped: Allocation
+) -> bool:
     """Say whether a stopped batch allocation must not run again.
 
     That is so if it has succeeded. It is also so if it was stopped to migrate, and the group's
-    policy allows no rescheduling: such work must not wait for room to run again.
+    policy allows no rescheduling: such work must not wait for room to run again. An evaluation from
+    before the stop may still place it, since the state machine stops work too (`fsm.firm_marks`).
     """
     if not stopped.was_stopped_for(StopReason.MIGRATING):
         return stopped.is_successful
-    policy = group.reschedule_policy
-    if policy is not None and not (policy.attempts or policy.unlimited):
+    policy, evaluation = group.reschedule_policy, inputs.evaluation
+    has_attempts = policy is None or policy.attempts or policy.unlimited
+    is_first_try = (
+        evaluation.create_index <= stopped.alloc_modify_index
+        and evaluation.triggered_by != Trigger.QUEUED_ALLOCS
+    )
+    if not (has_attempts or is_first_try):
         return True
     # Killed tasks look successful until the agent reports the allocation's end, which makes them
     # fail.
@@ -257,9 +277,7 @@ def _classify_failed(
         sets.now.append(allocation)
         return
     is_blocked = allocation.id in inputs.reschedule_blocked_ids
-    # Stateful work waits for a node that has shut down. Failed batch work does not wait, because
-    # the node's return would not evaluate its job.
-    is_blocked |= not allocation.is_finished and stays(inputs.view, allocation)
+    is_blocked |= _awaits_node(inputs, allocation)
     if is_blocked or policy is None or not may_reschedule(allocation, policy):
         sets.kept.append(allocation)
         return

@@ -22,6 +22,7 @@ from nodestate.model.command import (
 from nodestate.model.node import NodeStatus
 from nodestate.model.node_rule import Budget
 from nodestate.model.versions import (
+    AWAITED_DISKS_VERSION,
     BUSY_NODES_VERSION,
     LATE_DECISIONS_VERSION,
     LATEST_VERSION,
@@ -109,13 +110,16 @@ def test_a_drain_forced_after_its_completion_was_decided_records_deadline_reache
     assert node_of(cluster).events[-1].details == {"deadline_reached": "true"}
 
 
-def test_a_drain_whose_deadline_was_extended_does_not_say_that_it_was_forced():
-    cluster = working().drain(1, -1)
+@pytest.mark.parametrize("version", [AWAITED_DISKS_VERSION - 1, AWAITED_DISKS_VERSION])
+def test_a_drain_whose_deadline_was_extended_does_not_say_that_it_was_forced(version):
+    cluster = working(version=version).drain(1, -1)
     completion = decide_end(cluster)
 
     cluster.drain(1).report(*cluster.on(1), client_status="complete").accept(completion)
 
-    assert not node_of(cluster).is_draining
+    # Only the leader knows whether the drain must now wait for a disk.
+    assert node_of(cluster).is_draining is (version >= AWAITED_DISKS_VERSION)
+    assert not node_of(cluster.lead()).is_draining
     assert node_of(cluster).events[-1].details is None
 
 

@@ -32,6 +32,7 @@ from tests.build import allocation, group
 from tests.fsm.promises import apply_checked
 from tests.fsm.versions import around
 from tests.fsm.work import report, reported
+from tests.planning import doubting
 from tests.planning.clusters import JOB, SECRET, Cluster, roomy
 from tests.planning.flaky import HOUR_NS, RESCHEDULE_DELAY_S, disconnected, running
 from tests.planning.works import MARK, SECOND_NS
@@ -509,3 +510,14 @@ def test_each_instance_runs_once_after_random_disconnects_and_updates(seed):
     )
     assert found == [(index, version, "running") for index in range(3)]
     assert cluster.evaluations("failed") == []
+
+
+def test_the_wait_for_stop_on_client_after_begins_anew_if_the_node_was_back_meanwhile():
+    """The agent has had contact, but may not have read the stop."""
+    cluster = doubting.running(doubting.job(StopAfterClientDisconnect=600 * SECOND_NS))
+    cluster.lose(1).rest().after(300)
+
+    cluster.set_status(1, NodeStatus.READY).hear(1).lose(1).rest()
+
+    assert not cluster.after(600).live()
+    assert cluster.after(10).live()

@@ -6,6 +6,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from nodestate.model.allocation import StopReason
 from nodestate.model.command import (
     EndHolds,
     MarkAllocations,
@@ -24,6 +25,7 @@ from nodestate.model.job import (
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.versions import (
     DRAINED_SHUTDOWNS_VERSION,
+    FIRM_MARKS_VERSION,
     LATE_DECISIONS_VERSION,
     LATEST_VERSION,
 )
@@ -366,6 +368,114 @@ def test_an_older_state_keeps_drained_work_through_a_shutdown():
     assert cluster.kept_ids() == cluster.ids
 
 
+def send_away(cluster, how):
+    """Send the job's work away, while the scheduler does nothing."""
+    if how == "alloc stop":
+        return cluster.do(MarkAllocations, ids=tuple(cluster.ids))
+    if how == "hold":
+        hold(cluster, drain=DrainStrategy(deadline=-1, ignore_system_jobs=True))
+    else:
+        cluster.drain(0, deadline_s=-1, ignore_system_jobs=True)
+    while cluster.node.is_draining:
+        assert cluster.move()
+    return cluster
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("drain", [DRAIN, None])
+@pytest.mark.parametrize("is_before", [True, False])
+@pytest.mark.parametrize("how", ["drain", "hold", "alloc stop"])
+@pytest.mark.parametrize(("kind", "fields"), [(SERVICE, {}), (BATCH, {}), *STAYING[:2]])
+def test_work_that_was_sent_away_is_stopped_at_the_boot_however_late_the_scheduler_is(
+    kind, fields, how, is_before, drain
+):
+    cluster = Rebooting(work(kind, **fields), has_spare=False)
+    cluster.register(
+        job("agent", group(count=1, migrate=None), type=JobType.SYSTEM)
+    ).rest()
+    (system,) = [one.id for one in cluster.on(0) if one.job_type is JobType.SYSTEM]
+
+    if is_before:
+        send_away(cluster, how)
+    cluster.do(
+        SetHold, key=cluster.key(0), owner=SHUTDOWN, drain=drain, wait_ns=WAIT_NS
+    )
+    cluster.move()
+    if not is_before:
+        send_away(cluster, how)
+    cluster.set_status(0, NodeStatus.DOWN).set_status(0, NodeStatus.INITIALIZING)
+    cluster.do(ReleaseHold, key=cluster.key(0), owner=SHUTDOWN)
+
+    # A drain beside the shutdown's own ignores system jobs only if both do.
+    is_joint = drain and not is_before and how != "alloc stop"
+    assert cluster.kept_ids() == [system] or (is_joint and not cluster.kept_ids())
+    cluster.set_status(0, NodeStatus.READY).add(roomy(1)).rest()
+    assert [one.previous_allocation for one in cluster.live()] == cluster.ids
+
+
+def test_an_alloc_stop_replaces_a_system_job_that_waits_for_its_node():
+    cluster = Rebooting(work(JobType.SYSTEM), has_spare=False).shut_down().go_down()
+
+    send_away(cluster, "alloc stop").boot()
+
+    assert cluster.old.was_stopped_for(StopReason.NODE_TAINTED)
+    assert len(cluster.live()) == 1
+
+
+@pytest.mark.parametrize("is_before", [True, False])
+def test_state_version_13_cancels_an_alloc_stop_at_the_boot(is_before):
+    cluster = Rebooting(work(count=2), has_spare=False, version=FIRM_MARKS_VERSION - 1)
+    if not is_before:
+        cluster.shut_down()
+
+    cluster.do(MarkAllocations, ids=(cluster.ids[0],))
+
+    assert cluster.shut_down().go_down().boot().kept_ids() == cluster.ids
+
+
+@pytest.mark.parametrize("has_spare", [True, False])
+def test_batch_work_without_attempts_that_a_shutdown_stops_moves_only_if_there_is_room(
+    has_spare,
+):
+    wanted = work(BATCH, reschedule_policy=ReschedulePolicy(), **STICKY)
+    cluster = Rebooting(wanted, has_spare=has_spare).shut_down()
+
+    send_away(cluster, "alloc stop").rest().add(roomy(2)).rest()
+
+    assert [one.node_key for one in cluster.live()] == [cluster.key(1)] * has_spare
+
+
+def test_an_outgoing_allocation_outlasts_a_shutdown_if_its_drain_is_cancelled():
+    cluster = Rebooting(work(), has_spare=False).drain(0, start_first=True).rest()
+
+    cluster.shut_down().stop_drain(0).rest()
+
+    assert (cluster.kept_ids(), cluster.old.is_migrating) == (cluster.ids, False)
+
+
+def test_an_outgoing_allocation_is_stopped_in_a_shutdown_once_it_no_longer_starts_first():
+    cluster = Rebooting(work(), has_spare=False).drain(0, start_first=True).rest()
+
+    cluster.shut_down().drain(0)
+
+    assert not cluster.kept_ids()
+
+
+@pytest.mark.parametrize("status", ["complete", "failed"])
+@pytest.mark.parametrize("is_sent_away", [False, True])
+def test_an_ended_service_with_state_waits_for_the_boot_unless_it_was_sent_away(
+    status, is_sent_away
+):
+    cluster = Rebooting(work(**STICKY), has_spare=True)
+    if is_sent_away:
+        send_away(cluster, "alloc stop")
+
+    cluster.report(cluster.old, client_status=status).shut_down().go_down()
+
+    assert bool(cluster.after(WAIT_NS - 1).on(1)) is is_sent_away
+    assert len(cluster.boot().live()) == 1
+
+
 def test_one_allocation_that_is_told_to_move_does_not_end_the_wait_of_the_others():
     cluster = Rebooting(work(count=2, **STICKY), has_spare=True)
     cluster.do(MarkAllocations, ids=(cluster.ids[0],))
@@ -432,7 +542,7 @@ def test_a_failed_service_with_state_is_rescheduled_after_the_boot(kind, waits):
 
 def test_a_stale_migration_mark_does_not_move_sticky_work_in_a_shutdown():
     cluster = Rebooting(work(**STICKY), has_spare=True)
-    cluster.do(SetHold, key=cluster.key(0), owner=SHUTDOWN, drain=DRAIN, wait_ns=0)
+    cluster.do(SetHold, key=cluster.key(0), owner=SHUTDOWN, drain=DRAIN, wait_ns=1)
 
     assert not cluster.mark(cluster.old).old.is_migrating
 

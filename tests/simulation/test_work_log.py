@@ -101,7 +101,7 @@ def test_a_log_without_jobs_gets_no_verdict(cluster):
     [
         (lambda it: it, True),
         (lambda it: it.drain(1, -1, ignore_system_jobs=True), True),
-        (lambda it: it.drain(1, ignore_system_jobs=True).settle().obey(), True),
+        (lambda it: it.drain(1, ignore_system_jobs=True).settle().obey(), False),
         (lambda it: it.drain(1, ignore_system_jobs=True), False),
         (lambda it: it.drain(1, -1), False),
     ],

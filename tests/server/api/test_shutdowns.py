@@ -77,11 +77,13 @@ async def test_a_node_that_has_shut_down_can_be_purged(api):
     assert (await api.put(f"{NODE_PATH}/purge")).status == 200
 
 
-@pytest.mark.parametrize(("sent", "wait_s"), [({}, 600), ({"Wait": 0}, 0)])
+@pytest.mark.parametrize(
+    ("sent", "wait_s"), [({}, 600), ({"Wait": 0}, 0), ({"Wait": SECOND_NS}, 1)]
+)
 async def test_a_shutdown_without_a_wait_gets_the_default_wait(api, sent, wait_s):
     await shut_down(api, **sent)
 
-    assert (await api.read())["Holds"][0]["Wait"] == wait_s * SECOND_NS
+    assert (await api.read())["Holds"][0].get("Wait", 0) == wait_s * SECOND_NS
 
 
 async def test_a_shutdown_with_a_negative_wait_is_400(api):
