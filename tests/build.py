@@ -26,6 +26,8 @@ from nodestate.model.job import (
     TaskGroup,
 )
 from nodestate.model.node import (
+    OWN_BUILD,
+    REVISION,
     CpuResources,
     DiskResources,
     MemoryResources,
@@ -50,6 +52,14 @@ SECOND_NS = 1_000_000_000
 NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
 SECRET_ID = "6f8d9c11-0000-4000-8000-000000000001"
 UNLIMITED = ReschedulePolicy(delay=SECOND_NS, unlimited=True)
+
+OWN_AGENT = {
+    "nomad.version": f"1.6.3{OWN_BUILD}",
+    "nodestate.version": "1",
+    "nodestate.features": "disk_migration,sticky_disk",
+}
+NOMADS_AGENT = {"nomad.version": "1.6.3", REVISION: "1"}
+"""The attributes of a node with nodestate's agent, and of one with Nomad's."""
 
 
 def new_state(*, version=LATEST_VERSION):

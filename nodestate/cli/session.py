@@ -461,8 +461,11 @@ class Command:
             session.check_template()
         if inspect.iscoroutinefunction(self._function):
             return self._run_async(session, given)
-        with error_prefix(self.error_prefix):
-            code: int | None = self._function(session, *given)
+        try:
+            with error_prefix(self.error_prefix):
+                code: int | None = self._function(session, *given)
+        except DeclinedError:
+            return EXIT_FAILED
         return code
 
     async def _run_async(self, session: Session, given: Sequence[str]) -> Any:

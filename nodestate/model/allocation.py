@@ -254,7 +254,8 @@ class NodeScore(Record, frozen=True, kw_only=True):
 
 
 MISSING_DRIVERS: Final = "missing drivers"
-"""A key of `AllocMetric.constraint_filtered`."""
+DISK_CANNOT_FOLLOW: Final = "agent cannot receive the disk of `migrate`"
+"""This and `MISSING_DRIVERS` are keys of `AllocMetric.constraint_filtered`."""
 
 
 class AllocMetric(Record, frozen=True, kw_only=True):

@@ -24,6 +24,11 @@ def node_key(text: str) -> NodeKey:
     return NodeKey(_id_digits(text, NODE))
 
 
+def key_of_id(node_id: str) -> NodeKey:
+    """Return the key of a stored node id, without checking the id."""
+    return NodeKey(node_id.replace("-", "").lower())
+
+
 def node_key_prefix(text: str) -> str:
     """Return the key prefix for an id prefix; `RequestError` if it is malformed."""
     return _prefix_digits(text, NODE)

@@ -10,6 +10,7 @@ from typing import Final
 from nodestate.fsm.capacity import Room
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import needs_consul
+from nodestate.model.allocation import DISK_CANNOT_FOLLOW
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
@@ -79,6 +80,8 @@ def demand_of(state: State, blocked: Evaluation) -> Demand | None:
         disk = group.ephemeral_disk
         if (disk.sticky or disk.migrate) and is_kept_waiting(failed[group.name]):
             # The search may have tried only the node that has the group's disk.
+            return None
+        if DISK_CANNOT_FOLLOW in (failed[group.name].constraint_filtered or ()):
             return None
         # The state's settings are left out: they are the same for all jobs.
         consul, is_early = needs_consul(job, group), state.is_early(job)

@@ -15,6 +15,7 @@ from sortedcontainers import SortedKeyList
 from nodestate.fsm.allocations import (
     deadline_ns,
     is_expendable,
+    is_forced,
     is_unfinished,
     move_limit,
     settled_count,
@@ -36,9 +37,17 @@ from nodestate.model.command import (
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, ordered
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
-from nodestate.planning.moves import Lack, Missing, awaited_copies, groups_without_room
+from nodestate.planning.moves import (
+    Lack,
+    Missing,
+    awaited_copies,
+    disk_lacks,
+    groups_without_room,
+)
 from nodestate.planning.observers import StateObserver
+from nodestate.planning.receivers import NO_DISKS, NodeDisks, Receivers
 from nodestate.planning.reconciled import BY_CREATION, in_order
 
 DRAINS_PER_COMMAND_MAX: Final = 512
@@ -53,7 +62,8 @@ class DrainPlan(NamedTuple):
     `forced_ids` and `system_ids` are marked to migrate regardless of `migrate` limits, and
     `paced_ids` within those limits. An allocation among them that only runs until its replacement
     is healthy (`is_outgoing`) is stopped instead. `completions` are applied after the marks.
-    `next_deadline_ns` is the earliest deadline of the remaining drains.
+    `next_deadline_ns` is the earliest deadline of the remaining drains. `held_ids` run on because
+    their disks cannot follow.
     """
 
     forced_ids: tuple[str, ...] = ()
@@ -61,6 +71,7 @@ class DrainPlan(NamedTuple):
     system_ids: tuple[str, ...] = ()
     completions: tuple[CompletedDrain, ...] = ()
     next_deadline_ns: int | None = None
+    held_ids: frozenset[str] = frozenset()
 
     @property
     def is_empty(self) -> bool:
@@ -74,13 +85,15 @@ def plan_drains(
     now_ns: int,
     waiting: WaitingDrains | None = None,
     guard: Guard = UNGUARDED,
+    fleet: FleetCache | None = None,
 ) -> Steps[DrainPlan]:
     """Return what to do about drains now; with the cache `waiting`, unchanged nodes are skipped.
 
     `drain_end` says when a drain waits no longer. Its system allocations are then marked, and the
     next pass completes the drain. At the deadline, one plan both marks everything and completes
     the drain; otherwise quick agents would hide that the drain was forced. A drain is not
-    completed while `guard` skips a job that has work on the node.
+    completed while `guard` skips a job that has work on the node. Nor is it, before its deadline,
+    while a `migrate` disk on the node is yet to be copied (`NodeDisks`).
     """
     if waiting is None:
         waiting = WaitingDrains()
@@ -88,16 +101,22 @@ def plan_drains(
     else:
         keys = waiting.to_survey(state, now_ns)
     survey = _Survey(now_ns, guard)
+    receivers = Receivers(state, fleet or FleetCache())
+    held_ids: set[str] = set()
     for key in (yield from ordered(keys, str)):
         yield
         waiting.remove(key)
-        node = state.node(key)
-        if node is None or node.drain_strategy is None or guard.skips(of_node(key)):
+        if guard.skips(of_node(key)):
             continue
         with guard.around(of_node(key)):
+            disks = yield from receivers.judge(key)
+            node = state.node(key)
+            if node is None or node.drain_strategy is None:
+                continue
             allocations = work_to_drain(state, key)
-            if survey.take(key, node, allocations):
-                waiting.add(key, deadline_ns(node.drain_strategy), allocations)
+            if survey.take(key, node, allocations, disks):
+                waiting.add(key, deadline_ns(node.drain_strategy), allocations, disks)
+                held_ids |= disks.held_ids
     outgoing = list(chain.from_iterable(waiting.outgoing.values()))
     relieved = yield from filtered(
         lambda one: is_relieved(state, one) and not guard.skips(of_job(one.job_key)),
@@ -115,6 +134,7 @@ def plan_drains(
         system_ids=tuple(survey.system_ids),
         completions=tuple(survey.completions),
         next_deadline_ns=min(waiting.deadlines.values(), default=None),
+        held_ids=frozenset(held_ids),
     )
 
 
@@ -171,7 +191,9 @@ class _Survey:
         self.system_ids: list[str] = []
         self.completions: list[CompletedDrain] = []
 
-    def take(self, key: NodeKey, node: Node, allocations: list[Allocation]) -> bool:
+    def take(
+        self, key: NodeKey, node: Node, allocations: list[Allocation], disks: NodeDisks
+    ) -> bool:
         """Classify a draining node, and return whether its drain has to wait.
 
         The caller then queues the node's allocations, to move within their `migrate` limits.
@@ -189,9 +211,13 @@ class _Survey:
         else:
             self.system_ids += ids
             is_over = not end.to_mark
+        awaits_disks = bool(disks.awaited)
+        if awaits_disks and not is_forced(strategy, self._now_ns):
+            return True
         if is_over:
+            is_cut_short = end.is_forced or awaits_disks
             self.completions.append(
-                CompletedDrain(key, node.modify_index, deadline_reached=end.is_forced)
+                CompletedDrain(key, node.modify_index, deadline_reached=is_cut_short)
             )
         return False
 
@@ -242,6 +268,9 @@ class WaitingDrains(StateObserver):
     `queues` has the allocations that wait to migrate, by group. `deadlines` has the deadline of
     each such node that has one. `outgoing` has, by node, the allocations that keep running until
     their replacements are healthy.
+
+    A node with a `migrate` disk is examined in every pass: whether the disk can leave, or has
+    arrived, depends on other nodes and their allocations.
     """
 
     @override
@@ -275,11 +304,19 @@ class WaitingDrains(StateObserver):
             keys.update(key for key, due in self.deadlines.items() if due <= now_ns)
         return list(keys)
 
-    def add(self, key: NodeKey, deadline: int | None, found: list[Allocation]) -> None:
+    def add(
+        self,
+        key: NodeKey,
+        deadline: int | None,
+        found: list[Allocation],
+        disks: NodeDisks = NO_DISKS,
+    ) -> None:
         """Cache a waiting node and its allocations; after an exception, none of that is cached."""
         queued = self._queued[key] = []
         try:
             for one in filter(_is_paced, found):
+                if one.id in disks.held_ids:
+                    continue
                 group_key = one.job_key, one.task_group
                 queue = self.queues.get(group_key) or _Queue()
                 queue.add(one)
@@ -288,6 +325,8 @@ class WaitingDrains(StateObserver):
         except Exception:
             self.remove(key)
             raise
+        if disks.ways:
+            self._changed_keys.add(key)
         if deadline is not None:
             self.deadlines[key] = deadline
         if outgoing := [one for one in found if one.is_outgoing]:
@@ -318,6 +357,8 @@ class Waits(StrEnum):
     LAST = "last"
     DEADLINE = "deadline"
     IGNORED = "ignored"
+    RECEIVER = "receiver"
+    DISK = "disk"
 
 
 class GroupDrain(NamedTuple):
@@ -327,7 +368,7 @@ class GroupDrain(NamedTuple):
     `waiting_ids` wait for the reason in `waits`. `finished_count` allocations have ended on this
     node. `wanted_count`, `max_parallel` and `settled_count` (running, with known health) cover the
     whole group. `outgoing` describes the moving allocations that still wait for their replacements
-    to become healthy.
+    to become healthy. With `Waits.DISK`, `waiting_ids` have ended, and wait for their disks' copies.
     """
 
     job_key: JobKey
@@ -347,22 +388,33 @@ class GroupDrain(NamedTuple):
 class DrainView(NamedTuple):
     """The progress of a node's current or proposed drain, by group.
 
-    `deadline_ns` is 0 if the drain is forced, and `None` if it has no deadline.
+    `deadline_ns` is 0 if the drain is forced, and `None` if it has no deadline. `disks` says what
+    each `migrate` disk on the node lacks, and `awaits_disks` whether one of them holds the drain up.
     """
 
     is_draining: bool
     deadline_ns: int | None
     ignore_system_jobs: bool
     groups: tuple[GroupDrain, ...]
+    disks: tuple[Missing, ...] = ()
+    awaits_disks: bool = False
 
     @property
     def is_done(self) -> bool:
         """Say whether nothing holds the drain up."""
-        return not any(
+        return not self.awaits_disks and not any(
             group.moving_ids or group.next_ids or group.waiting_ids
             for group in self.groups
             if not (group.job_type.is_daemon or group.waits is Waits.IGNORED)
         )
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Say whether a disk is being copied from the node, or is about to be."""
+        passing = [Lack.SCHEDULER, Lack.START, Lack.FAILED]
+        if self.is_draining:
+            passing.append(Lack.STOP)
+        return any(one.lack in passing for one in self.disks)
 
     @property
     def advancing(self) -> list[GroupDrain]:
@@ -379,12 +431,16 @@ class DrainView(NamedTuple):
 
 
 def view_drain(
-    state: State, key: NodeKey, now_ns: int, asked: DrainStrategy | None = None
+    state: State,
+    key: NodeKey,
+    now_ns: int,
+    asked: DrainStrategy | None = None,
+    disks: NodeDisks = NO_DISKS,
 ) -> DrainView | None:
     """Return the progress of the node's drain, or a preview of the drain `asked`.
 
     The deadline of `asked` counts from now. Return `None` if the node is unknown, or if there is no
-    drain to show.
+    drain to show. `disks` are the node's, from `Receivers`.
     """
     node = state.node(key)
     strategy = asked or (None if node is None else node.drain_strategy)
@@ -397,23 +453,29 @@ def view_drain(
     for allocation in in_order(state.allocations_on(key)):
         group_key = allocation.job_key, allocation.task_group
         groups.setdefault(group_key, []).append(allocation)
-    is_forced = deadline is not None and now_ns >= deadline
     is_held_up = any(
         is_unfinished(one) for allocations in groups.values() for one in allocations
     )
+    is_due = deadline is not None and now_ns >= deadline
+    awaited = [] if is_due else disks.awaited
     context = _DrainContext(
         state,
         open_keys=dict.fromkeys((key, *state.draining_keys)),
         ignore_system_jobs=strategy.ignore_system_jobs,
-        is_forced=is_forced,
+        is_forced=is_due,
         is_held_up=is_held_up,
         now_ns=now_ns,
+        held_ids=disks.held_ids,
+        # A node that is not draining may be past its deadline, where nothing waits any more.
+        lending_ids={one.holder.id for one in awaited if node.is_draining},
     )
     return DrainView(
         is_draining=node.is_draining,
         deadline_ns=deadline,
         ignore_system_jobs=strategy.ignore_system_jobs,
         groups=tuple(context.view(*one, groups[one]) for one in sorted(groups)),
+        disks=disk_lacks(state, disks, now_ns),
+        awaits_disks=bool(awaited),
     )
 
 
@@ -426,6 +488,8 @@ class _DrainContext(NamedTuple):
     is_forced: bool
     is_held_up: bool
     now_ns: int
+    held_ids: frozenset[str]
+    lending_ids: set[str]
 
     def view(
         self, job_key: JobKey, group_name: str, allocations: list[Allocation]
@@ -438,6 +502,10 @@ class _DrainContext(NamedTuple):
         if stays(self.state, allocations[-1]):
             next_ids, waits = (), Waits.IGNORED
         waiting = tuple(id_ for id_ in stay if id_ not in next_ids)
+        if not stay:
+            ended = (one.id for one in allocations if one.is_client_terminal)
+            waiting = tuple(id_ for id_ in ended if id_ in self.lending_ids)
+            waits = Waits.DISK
         return GroupDrain(
             job_key=job_key,
             task_group=group_name,
@@ -478,6 +546,8 @@ class _DrainContext(NamedTuple):
             return tuple(stay), Waits.NOTHING
         if job_type.runs_to_completion:
             return (), Waits.FINISH
+        if self.held_ids.intersection(stay):
+            return (), Waits.RECEIVER
         if job is None or group is None or group.migrate is None:
             return (), Waits.DEADLINE
         if not group.migrate.max_parallel:

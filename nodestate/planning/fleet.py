@@ -282,17 +282,26 @@ class FleetCache:
     """One scheduler's cache of facts about the nodes; the least recently used entries are dropped.
 
     If checking a node raises an exception, `guard` gets the error, and searches skip the node.
+    `acl_enabled` is the server's setting, on which it depends whether Nomad's agents copy disks.
     """
 
     def __init__(
-        self, guard: Guard = UNGUARDED, node_order: NodeOrder = shuffled
+        self,
+        guard: Guard = UNGUARDED,
+        node_order: NodeOrder = shuffled,
+        *,
+        acl_enabled: bool | None = None,
     ) -> None:
+        self._acl_enabled = acl_enabled
         self.guard = guard
         self.node_order = node_order
         self._ready: dict[Hashable, _Partition[str, Ready]] = {}
         self._consul: dict[Hashable, _Partition[bool, bool]] = {}
         self._values: dict[Hashable, _Partition[str, None]] = {}
         self._surveys: dict[Hashable, Survey] = {}
+
+    def has_acls(self, state: State) -> bool:
+        return state.has_tokens if self._acl_enabled is None else self._acl_enabled
 
     def ready(self, state: State, job: Job) -> Steps[Ready]:
         """Return the job's ready nodes; the result is shared, so do not change it."""

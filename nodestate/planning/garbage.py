@@ -31,7 +31,7 @@ from nodestate.model.job import NAME_LENGTH_MAX, Job, JobKey
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.steps import Steps
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.disks import leads_to_awaited_disk
+from nodestate.planning.disks import Heirs, disks_on
 from nodestate.planning.guard import UNGUARDED, Guard, of_job
 
 _HOUR_NS: Final = 3_600 * NANOSECONDS
@@ -93,6 +93,7 @@ class _GarbageBatch:
         self._now_ns = now_ns
         self._ages = ages
         self._room = count_max
+        self._heirs = Heirs(state)
         self._jobs: dict[JobKey, SeenJob] = {}
         self._allocation_ids: dict[str, None] = {}
         self._evaluation_ids: list[str] = []
@@ -202,7 +203,7 @@ class _GarbageBatch:
             and is_allocation_spent(self._state, id_, removed_jobs)
             and not self._delays_replacement(allocation)
             and not self._awaits_room(allocation)
-            and not leads_to_awaited_disk(self._state, allocation)
+            and not self._heirs.of(allocation)
             and not self._has_left_held_node(allocation)
         ):
             self._allocation_ids[id_] = None
@@ -274,6 +275,7 @@ class _GarbageBatch:
         since_ns = node.status_updated_at * NANOSECONDS
         seen = SeenNode(key, node.modify_index)
         is_old = self._is_old(since_ns, self._ages.nodes_ns)
-        if is_old and is_seen_node_gone(self._state, seen):
+        is_due = is_old and is_seen_node_gone(self._state, seen)
+        if is_due and not disks_on(self._state, key):
             self._nodes.append(seen)
             self._room -= 1

@@ -34,6 +34,7 @@ from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.job import DEFAULT_UPDATE, Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NodeKey
 from nodestate.model.steps import Steps, filtered, mapped
+from nodestate.planning.receivers import NodeDisks, Way
 from nodestate.planning.reconciled import BY_CREATION, in_order, supersedes
 
 
@@ -47,6 +48,10 @@ class Lack(StrEnum):
     UNHEALTHY = "unhealthy"
     FAILED = "failed"
     GIVEN_UP = "given_up"
+    # Only a disk lacks these; see `disk_lacks`.
+    STOP = "stop"
+    RECEIVER = "receiver"
+    NODE = "node"
 
 
 class Missing(NamedTuple):
@@ -101,6 +106,31 @@ def awaited_copies(
     judge, stored = _Judge(state, job, group, now_ns), state.allocations
     lacks = (judge.lack(one, stored.get(one.next_allocation, one)) for one in outgoing)
     return tuple(filter(None, lacks))
+
+
+def disk_lacks(state: State, disks: NodeDisks, now_ns: int) -> tuple[Missing, ...]:
+    """Return what each `migrate` disk of a node lacks to be in use on another node.
+
+    That is a `NODE` that meets its constraints, an eligible `RECEIVER`, the `STOP` of its holder,
+    or whatever keeps its replacement from starting.
+    """
+    lacks = []
+    for (holder, heir), way in disks.ways:
+        job = state.job(holder.job_key)
+        group = job.group(holder.task_group) if job else None
+        if job is None or group is None:
+            continue
+        if way is Way.NONE:
+            missing = Missing(holder, Lack.NODE)
+        elif way is Way.BLOCKED:
+            missing = Missing(holder, Lack.RECEIVER)
+        elif heir is holder and not holder.is_terminal:
+            missing = Missing(holder, Lack.STOP)
+        else:
+            found = _Judge(state, job, group, now_ns).lack(holder, heir)
+            missing = found or Missing(holder, Lack.SCHEDULER)
+        lacks.append(missing)
+    return tuple(lacks)
 
 
 def _instances(

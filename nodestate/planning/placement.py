@@ -5,7 +5,7 @@ allocation that the plan stops, and `choose` for each placement. The same state,
 give the same nodes and ports on every machine.
 """
 
-from collections.abc import Sequence, Set as AbstractSet
+from collections.abc import Callable, Sequence, Set as AbstractSet
 from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Final, NamedTuple
@@ -25,7 +25,6 @@ from nodestate.fsm.capacity import (
     shares_per_core,
 )
 from nodestate.fsm.state import State
-from nodestate.fsm.withholding import JUST_RETURNED, IsWithheld
 from nodestate.jobspec.agent_support import (
     is_nomad_agent,
     is_own_agent,
@@ -85,6 +84,9 @@ nodes with the best affinity and spread scores are visited first."""
 SET_ASIDE_MAX: Final = 3
 ROOM_WEIGHT: Final = 16
 """The cost of choosing ports, cores or devices on a node, where visiting a node costs 1."""
+
+WhySkipped = Callable[[NodeKey, Node], str]
+"""Returns why one placement must not go to a node that suits its group; `""` if it may."""
 
 
 class Selected(NamedTuple):
@@ -183,13 +185,13 @@ class NodeSearch:
         "_counts",
         "_grants",
         "_has_distinct",
-        "_is_withheld",
         "_needs",
         "_penalised",
         "_size",
         "_spread_scores",
         "_usage_of",
         "_usages",
+        "_why_skipped",
         "candidates",
         "record",
         "weight",
@@ -202,7 +204,7 @@ class NodeSearch:
         candidates: Candidates,
         spread_scores: SpreadScores,
         penalised: AbstractSet[NodeKey] = frozenset(),
-        is_withheld: IsWithheld | None = None,
+        why_skipped: WhySkipped | None = None,
     ) -> None:
         self._context = context
         self._usage_of = context.state.usage_of
@@ -212,7 +214,7 @@ class NodeSearch:
         self._needs = needs
         self._spread_scores = spread_scores
         self._penalised = penalised
-        self._is_withheld = is_withheld
+        self._why_skipped = why_skipped
         self._counts = context.occupancy.counts_of(needs.group.name)
         self._has_distinct = needs.distinct.is_asked
         self._grants: dict[NodeKey, Grant] = {}
@@ -225,8 +227,12 @@ class NodeSearch:
         """Count the node as filtered or exhausted, or make it a candidate."""
         self.record.evaluated_count += 1
         is_feasible = check.refusal is None
-        if self._is_withheld and is_feasible and self._is_withheld(key, check.node):
-            self.record.filter(check.node, JUST_RETURNED)
+        if (
+            self._why_skipped
+            and is_feasible
+            and (reason := self._why_skipped(key, check.node))
+        ):
+            self.record.filter(check.node, reason)
             return
         usage = self._usages.get(key) or self._usage_of(key)
         # A search visits about a dozen nodes and changes only one, so most visits can reuse the
@@ -271,9 +277,9 @@ class NodeSearch:
         elif (
             needs.static_ports
             and any(map(usage.has_port, needs.static_ports))
-            and isinstance(reason := self._assign(key), str)
+            and isinstance(lack := self._assign(key), str)
         ):
-            self.record.exhaust(check.node, reason)
+            self.record.exhaust(check.node, lack)
         else:
             packing = binpack(free_cpu, check.cpu, free_memory_mb, check.memory_mb)
             found = self._scored(key, check, packing)
@@ -414,16 +420,16 @@ class GroupSearches:
             self._set_aside_max = SET_ASIDE_MAX
 
     def choose(
-        self, penalised: AbstractSet[NodeKey], is_withheld: IsWithheld | None = None
+        self, penalised: AbstractSet[NodeKey], why_skipped: WhySkipped | None = None
     ) -> Steps[Choice]:
         """Choose a node. A failure is cached if it depends only on the state and the size asked."""
         needs, occupancy = self.needs, self._context.occupancy
         if (
             occupancy.touched
-            or is_withheld is not None
+            or why_skipped is not None
             or (needs.networks or needs.cores or needs.distinct.is_asked)
         ):
-            return (yield from self._choose_anew(penalised, is_withheld))
+            return (yield from self._choose_anew(penalised, why_skipped))
         failures = self._survey.failures(self._context.state)
         size = needs.cpu, needs.memory_mb, needs.disk_mb
         if size in failures:
@@ -434,7 +440,7 @@ class GroupSearches:
         return choice
 
     def _choose_anew(
-        self, penalised: AbstractSet[NodeKey], is_withheld: IsWithheld | None = None
+        self, penalised: AbstractSet[NodeKey], why_skipped: WhySkipped | None = None
     ) -> Steps[Choice]:
         context, needs = self._context, self.needs
         scores = yield from needs.conditions.spreads.scores(context.occupancy)
@@ -443,7 +449,7 @@ class GroupSearches:
             is_complete = not sampler.out
             candidates = Candidates(self._limit, set_aside_max=self._set_aside_max)
             search = NodeSearch(
-                context, needs, candidates, scores, penalised, is_withheld
+                context, needs, candidates, scores, penalised, why_skipped
             )
             if self._findings is not None:
                 search.record = SearchRecord(self._findings.refusals)
@@ -571,6 +577,10 @@ class NodeSelector:
         return other
 
     @property
+    def has_acls(self) -> bool:
+        return self._context.fleet.has_acls(self._context.state)
+
+    @property
     def ready_keys(self) -> Sequence[NodeKey]:
         """Return the nodes that are ready for the job, sorted by key."""
         return self._ready.keys
@@ -611,14 +621,14 @@ class NodeSelector:
         *,
         penalised: AbstractSet[NodeKey] = frozenset(),
         preferred: NodeKey | None = None,
-        is_withheld: IsWithheld | None = None,
+        why_skipped: WhySkipped | None = None,
     ) -> Steps[Choice]:
         """Choose a node for one allocation of the group, and take the resources there.
 
         `penalised` are the nodes where the instance has failed before. `preferred` is the node with
         the instance's data: it wins if it is ready and fits. If that node is skipped for one of the
         temporary `PASSING_REASONS`, the placement waits for it. Other nodes are skipped if
-        `is_withheld` is true for them.
+        `why_skipped` gives a reason.
         """
         if preferred is not None and self.may_stay_on(preferred):
             choice = yield from self.choose_on(group, preferred)
@@ -633,7 +643,7 @@ class NodeSelector:
                 self._searches = GroupSearches(
                     self._context, self._job, needs, self._ready
                 )
-        choice = yield from self._searches.choose(penalised, is_withheld)
+        choice = yield from self._searches.choose(penalised, why_skipped)
         if choice.selected is None:
             self._searches = None
         return choice

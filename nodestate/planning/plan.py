@@ -18,7 +18,11 @@ from nodestate.fsm.capacity import CPU, MEMORY
 from nodestate.fsm.deployments import is_stale
 from nodestate.fsm.state import SETTINGS, State
 from nodestate.fsm.withholding import JUST_RETURNED, IsWithheld, ReturnedNodes
-from nodestate.model.allocation import FAILED, Allocation, AllocMetric, StopReason
+from nodestate.model.allocation import (
+    DISK_CANNOT_FOLLOW,
+    AllocMetric,
+    StopReason,
+)
 from nodestate.model.deployment import has_deployments
 from nodestate.model.encoding import MSGPACK, TIME_NS_MAX
 from nodestate.model.evaluation import (
@@ -50,7 +54,8 @@ from nodestate.planning.reconciled import (
     previous_ids,
     stop,
 )
-from nodestate.planning.rescheduling import events_of, tracker_after
+from nodestate.planning.replacements import search
+from nodestate.planning.rescheduling import tracker_after
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
 from nodestate.planning.roster import Roster, basis_of
 from nodestate.planning.system_reconcile import reconcile_system
@@ -642,7 +647,7 @@ class _PlanBuilder:
             self._full_keys[request.node_key] = None
         if JUST_RETURNED in reasons:
             self._held_back_groups.add(request.group.name)
-        elif not choice.awaits_preferred:
+        elif not (choice.awaits_preferred or DISK_CANNOT_FOLLOW in reasons):
             self._homeless_groups.add(request.group.name)
         if failed is not None:
             self._coalesce(request, failed)
@@ -683,7 +688,13 @@ class _PlanBuilder:
             selector.pair(outgoing, outgoing.node_key)
         with selector.handing_over(request.previous):
             if only_key is None:
-                choice = yield from _search(selector, request, is_withheld)
+                choice = yield from search(
+                    self._attempt.state,
+                    self._attempt.now_ns,
+                    selector,
+                    request,
+                    is_withheld,
+                )
             else:
                 choice = yield from selector.choose_on(request.group, only_key)
         if outgoing:
@@ -850,27 +861,6 @@ class _PlanBuilder:
         )
 
 
-def _search(
-    selector: NodeSelector, request: PlacementRequest, is_withheld: IsWithheld | None
-) -> Steps[Choice]:
-    previous = request.previous
-    preferred = None
-    penalised: frozenset[NodeKey] = frozenset()
-    if previous is not None:
-        disk = request.group.ephemeral_disk
-        if disk.sticky or disk.migrate:
-            preferred = previous.node_key
-        penalised = failed_on(previous)
-    return (
-        yield from selector.choose(
-            request.group,
-            penalised=penalised,
-            preferred=preferred,
-            is_withheld=is_withheld,
-        )
-    )
-
-
 def _with_shortfall(metric: AllocMetric, group: TaskGroup | None) -> AllocMetric:
     """Return the metric with `resources_exhausted`: the CPU and memory that each task lacks.
 
@@ -892,19 +882,6 @@ def _with_shortfall(metric: AllocMetric, group: TaskGroup | None) -> AllocMetric
         for task in group.tasks
     }
     return replace(metric, resources_exhausted=lacking)
-
-
-def failed_on(allocation: Allocation) -> frozenset[NodeKey]:
-    """Return the nodes on which the allocation or its predecessors have failed."""
-    earlier = {key_of_id(event.prev_node_id) for event in events_of(allocation)}
-    if allocation.client_status == FAILED:
-        earlier.add(allocation.node_key)
-    return frozenset(earlier)
-
-
-def key_of_id(node_id: str) -> NodeKey:
-    """Return the key of the node with this id."""
-    return NodeKey(node_id.replace("-", "").lower())
 
 
 def child_of(

@@ -7,7 +7,7 @@ checks fail, and finish no batch work. The simulated clock stands still until th
 to do but wait.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
 from itertools import chain
 from typing import Final, NamedTuple
@@ -29,6 +29,7 @@ from nodestate.model.allocation import (
     Health,
     ReportedAllocation,
     Standing,
+    TaskState,
     present_health,
 )
 from nodestate.model.command import (
@@ -50,6 +51,7 @@ from nodestate.model.steps import Steps, mapped, ordered
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.planning.deployments import plan_deployments
+from nodestate.planning.disks import awaited_tasks
 from nodestate.planning.drains import (
     GroupKey,
     WaitingDrains,
@@ -59,7 +61,6 @@ from nodestate.planning.drains import (
 )
 from nodestate.planning.fleet import FleetCache, is_ready
 from nodestate.planning.gaps import Gap, GroupWatch, Verdict
-from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.reconciled import BY_CREATION
 from nodestate.planning.roster import Rosters
 from nodestate.planning.scheduling import Scheduling
@@ -103,6 +104,8 @@ class Prospect(NamedTuple):
     leaves: Leaves
     successor: Allocation | None = None
     failure: AllocMetric | None = None
+    is_held: bool = False
+    """Whether the drain lets it run until the deadline, because its disk cannot follow."""
 
 
 class Preview(NamedTuple):
@@ -162,14 +165,18 @@ class DrainSimulation:
     """
 
     def __init__(
-        self, copy: State, index: int, now_ns: int, node_order: NodeOrder = shuffled
+        self,
+        copy: State,
+        index: int,
+        now_ns: int,
+        new_fleet: Callable[[], FleetCache] = FleetCache,
     ) -> None:
         self._state = copy
         self.index = index
         self._now_ns = now_ns
         self._seed_count = 0
         self.work = 0
-        self._fleet = FleetCache(node_order=node_order)
+        self._fleet = new_fleet()
         self._rosters = Rosters()
         self._waiting = WaitingDrains()
         self._deadline_ns: int | None = None
@@ -178,6 +185,7 @@ class DrainSimulation:
         self._asked: dict[str, Allocation] = {}
         self._undecided: dict[_Instance, list[str]] = {}
         self._left: dict[str, Leaves] = {}
+        self._held_ids: set[str] = set()
         self._successors: dict[str, Allocation] = {}
         self._failures: dict[JobKey, dict[str, AllocMetric]] = {}
         self._watches: dict[GroupKey, GroupWatch] = {}
@@ -249,6 +257,7 @@ class DrainSimulation:
         prospects = yield from mapped(
             lambda one: self._prospect(one, is_complete=is_complete), asked
         )
+        prospects = yield from mapped(self._with_hold, prospects)
         watches = list(self._watches.values())
         verdicts = yield from mapped(lambda one: one.verdict(strategy), watches)
         return (yield from _summed_up(Preview(prospects, is_complete, verdicts)))
@@ -259,7 +268,7 @@ class DrainSimulation:
             self._watches[one.job_key, one.task_group],
             self._state.allocations,
         )
-        watch.is_late |= leaves is Leaves.DEADLINE
+        watch.is_late |= leaves is Leaves.DEADLINE and one.id not in self._held_ids
         copy = stored.get(stored[one.id].next_allocation) if one.is_outgoing else None
         if copy is not None and not copy.is_terminal and leaves is not Leaves.NEVER:
             return Prospect(one, Fate.MOVES, leaves, copy)
@@ -277,6 +286,11 @@ class DrainSimulation:
             return Prospect(one, Fate.STAYS if stays else Fate.STOPS, leaves)
         watch.lacks_room = True
         return Prospect(one, Fate.NO_ROOM, leaves, failure=failure)
+
+    def _with_hold(self, prospect: Prospect) -> Prospect:
+        is_late = prospect.leaves is not Leaves.SOON
+        is_held = is_late and prospect.allocation.id in self._held_ids
+        return prospect._replace(is_held=True) if is_held else prospect
 
     # The log
 
@@ -403,7 +417,10 @@ class DrainSimulation:
         return min((one for one in moments if one > self._now_ns), default=None)
 
     def _drain(self) -> Steps[None]:
-        plan = yield from plan_drains(self._state, self._now_ns, self._waiting)
+        plan = yield from plan_drains(
+            self._state, self._now_ns, self._waiting, fleet=self._fleet
+        )
+        self._held_ids |= plan.held_ids
         for command in drain_commands(
             plan, self._now_ns, self._new_seed, ENTRY_RECORDS_MAX
         ):
@@ -493,6 +510,12 @@ class DrainSimulation:
         ]
         for one in map(state.allocations.__getitem__, chain(*sorted(due))):
             if (news := self._news_of(one)) is not None:
+                if tasks := awaited_tasks(state, one):
+                    # The start shows that the disk has arrived, and so lets a drain complete.
+                    started = TaskState(
+                        state=RUNNING, started_at=Timestamp(self._now_ns)
+                    )
+                    news = replace(news, task_states=dict.fromkeys(tasks, started))
                 secret = state.node_secrets[one.node_key]
                 yield AgentReport(one.node_key, secret, (news,))
 
@@ -522,7 +545,7 @@ def preview_in_turns(
     strategy: DrainStrategy | None,
     parallel: int,
     work_max: int,
-    node_order: NodeOrder = shuffled,
+    new_fleet: Callable[[], FleetCache] = FleetCache,
 ) -> Steps[Preview]:
     """Simulate a roll, which drains and reopens the nodes `parallel` at a time.
 
@@ -546,7 +569,7 @@ def preview_in_turns(
             yield
             continue
         copy = private_copy(state)
-        rehearsal = DrainSimulation(copy, index, now_ns, node_order)
+        rehearsal = DrainSimulation(copy, index, now_ns, new_fleet)
         yield from rehearsal.ask_about(turn)
         reopened = [key for key in turn if is_ready(state.nodes[key])]
         found = yield from rehearsal.preview(strategy, work_max, reopened=reopened)

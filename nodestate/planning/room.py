@@ -1,6 +1,6 @@
 """Finds out whether nodes can be drained now, without leaving work that has nowhere to run."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from nodestate.fsm.returns import work_to_take_back
@@ -9,9 +9,9 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.job import JobType
 from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.model.steps import Steps
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.placement import NodeSelector
 from nodestate.planning.preview import DrainSimulation, Fate, private_copy
-from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.roster import Roster
 
 WORK_MAX: Final = 100_000
@@ -63,7 +63,7 @@ def find_room(
     now_ns: int,
     keys: Sequence[NodeKey],
     strategy: DrainStrategy,
-    node_order: NodeOrder = shuffled,
+    new_fleet: Callable[[], FleetCache] = FleetCache,
 ) -> Steps[Room]:
     """Simulate draining the nodes `keys` beside the drains under way, and say if there is room.
 
@@ -83,7 +83,7 @@ def find_room(
     others = sorted(one for one in copy.draining_keys if one not in asked)
     yield
     rehearsal = DrainSimulation(
-        private_copy(copy) if others else copy, index, now_ns, node_order
+        private_copy(copy) if others else copy, index, now_ns, new_fleet
     )
     yield from rehearsal.ask_about([*others, *keys])
     prospects, is_complete, _ = yield from rehearsal.preview(strategy, WORK_MAX, keys)
@@ -106,7 +106,7 @@ def find_room(
     ):
         return Room(AWAITED)
     if homeless:
-        rehearsal = DrainSimulation(copy, index, now_ns, node_order)
+        rehearsal = DrainSimulation(copy, index, now_ns, new_fleet)
         yield from rehearsal.ask_about(others)
         alone = yield from rehearsal.preview(strategy, WORK_MAX, [])
         if sum(one.fate is Fate.NO_ROOM for one in alone.prospects) < len(homeless):

@@ -25,6 +25,7 @@ from nodestate.model.evaluation import (
     Trigger,
 )
 from nodestate.model.node import NodeKey
+from nodestate.model.node_id import key_of_id
 from nodestate.model.steps import Steps
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.plan import (
@@ -34,7 +35,6 @@ from nodestate.planning.plan import (
     SchedulingAttempt,
     child_of,
     compute_plan,
-    key_of_id,
 )
 from nodestate.planning.roster import Roster
 

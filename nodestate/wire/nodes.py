@@ -538,6 +538,9 @@ class MissingShown(Record, frozen=True, kw_only=True):
     rescheduled. `id`, `node_id` and `node_name` describe the replacement, and `cause` is why its
     task failed. `from_id` is the allocation that is replaced. A caller who may not read the job
     gets only `lacks` and the node.
+
+    A `migrate` disk may also lack the `stop` of its allocation, an eligible `receiver`, or any
+    other `node` that it could go to. Its replacement's `start` includes the copy.
     """
 
     name: str = ""
@@ -597,8 +600,9 @@ class ProspectShown(Record, frozen=True, kw_only=True):
     `fate` is `moves` (to `to_node_id`), `no_room` (for `reason`), `stops`, `stays`, or
     `unknown` in a preview that is not complete. `leaves` is `soon`, `deadline` or `never`.
     With `ruled_out` more room would not help: no open node meets the group's requirements.
-    `left_behind` is the state that does not move along, such as `a sticky disk`.
-    A caller who may not read the job gets only the nodes, `fate`, `ruled_out` and `leaves`.
+    `left_behind` is the state that does not move along, such as `a sticky disk`. `waits_for` is
+    `disk` if the drain would wait for the copy of a `migrate` disk, and `receiver` if no eligible
+    node can receive that disk. A caller who may not read the job gets no names, ids or reasons.
     """
 
     id: str = ""
@@ -615,6 +619,7 @@ class ProspectShown(Record, frozen=True, kw_only=True):
     reason: str = ""
     ruled_out: bool = False
     left_behind: str = ""
+    waits_for: str = ""
 
 
 class VerdictShown(Record, frozen=True, kw_only=True):
@@ -653,7 +658,8 @@ class DrainShown(Record, frozen=True, kw_only=True):
 
     `deadline` is when the drain is forced, if ever; `forced` says that this time has come.
     `preview` says where the allocations would go. It is there only with `room=true`, and not
-    if the server is at a limit of previews. `missing` is there only with `missing=true`.
+    if the server is at a limit of previews. `missing` is there only with `missing=true`. `disks` has
+    the `migrate` disks whose data would be lost with the node.
     """
 
     node_id: str = ""
@@ -666,6 +672,7 @@ class DrainShown(Record, frozen=True, kw_only=True):
     groups: tuple[GroupShown, ...] | None = ()
     preview: PreviewShown | msgspec.UnsetType = msgspec.UNSET
     missing: tuple[MissingShown, ...] | msgspec.UnsetType = msgspec.UNSET
+    disks: tuple[MissingShown, ...] = ()
 
 
 class PoolSchedulerSent(Record, frozen=True, kw_only=True):

@@ -23,6 +23,7 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.command import AgentReport, ReportAllocations, UpdateNodeStatus
 from nodestate.model.node import NodeStatus
+from nodestate.model.text import Timestamp
 from tests.build import group_body
 from tests.cli.conftest import Ran, typed_in
 from tests.fsm.acls import uuid
@@ -34,6 +35,7 @@ PLAY_S_MAX = 100.0
 REBOOT_ROUNDS = (2, 4)
 """The rounds in which a machine goes down and comes back, counted from its reboot command's end."""
 ALL = ("-filter", "Datacenter == dc1")
+STARTED = TaskState(state="running", started_at=Timestamp(1))
 NO_PROGRAM = TaskState(
     state="dead",
     failed=True,
@@ -208,7 +210,9 @@ class Fleet:
             return ReportedAllocation(
                 id=one.id, client_status="failed", task_states={"app": NO_PROGRAM}
             )
-        running = ReportedAllocation(id=one.id, client_status="running")
+        running = ReportedAllocation(
+            id=one.id, client_status="running", task_states={"app": STARTED}
+        )
         if one.client_status == "pending":
             return None if fate == "pending" else running
         if first_verdict(one) is not None or fate not in {"healthy", "unhealthy"}:

@@ -93,19 +93,19 @@ async def test_without_a_token_self_status_and_drain_use_the_nodes_secret(guarde
         assert drain.accessor_id == f"client:{guarded.node_id}"
 
 
-async def test_a_drain_monitor_with_the_nodes_secret_says_that_it_cannot_see_progress(
+async def test_a_drain_monitor_with_the_nodes_secret_sees_what_the_drain_waits_for(
     guarded,
 ):
     api, nodes = guarded.api, guarded.api.replica.state().nodes
     following = asyncio.create_task(typed("node drain -self -enable"))
-    await api.until_waiting(2)
+    await api.until_waiting(3)
     assert any(one.is_draining for one in nodes.values())
 
     await typed(f"node drain -self -disable -token {guarded.may(nodes=NODE_WRITER)}")
 
     ran = await following
     assert (ran.code, "was cancelled" in ran.err) == (1, True)
-    assert "cannot see what the drain waits for" in ran.out
+    assert 'In job "team-web@team"' in ran.out
     assert "have stopped" not in ran.out
 
 

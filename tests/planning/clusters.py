@@ -9,8 +9,13 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.fsm.state import State
-from nodestate.model.allocation import DeploymentStatus, ReportedAllocation, TaskState
+from nodestate.fsm.state import NODES, State
+from nodestate.model.allocation import (
+    DISK_CANNOT_FOLLOW,
+    DeploymentStatus,
+    ReportedAllocation,
+    TaskState,
+)
 from nodestate.model.command import (
     AgentReport,
     Command,
@@ -28,10 +33,10 @@ from nodestate.model.command import (
 )
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.node import DrainStrategy, Driver, NodeStatus
+from nodestate.model.node_id import key_of_id
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
 from nodestate.planning.drains import WaitingDrains, drain_commands, plan_drains
-from nodestate.planning.plan import key_of_id
 from nodestate.planning.roster import Rosters
 from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.vacancies import find_vacancies
@@ -217,6 +222,9 @@ class Cluster:
             newest = vacancies.newest_index
             if evaluation.type is JobType.SYSTEM:
                 newest = vacancies.by_node_id.get(evaluation.node_id, 0)
+            failed = (evaluation.failed_tg_allocs or {}).values()
+            if any(DISK_CANNOT_FOLLOW in (x.constraint_filtered or ()) for x in failed):
+                newest = max(newest, self.state.table_index(NODES))
             stored = self.state.evaluations[evaluation.id]
             if newest > seen and not stored.is_terminal:
                 result = self.evaluate(stored)

@@ -21,9 +21,9 @@ from nodestate.planning.plan import (
     SchedulingAttempt,
     child_of,
     compute_plan,
-    failed_on,
 )
 from nodestate.planning.reconciled import Changes
+from nodestate.planning.replacements import failed_on
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import (
     CHANGES,

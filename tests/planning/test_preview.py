@@ -104,7 +104,7 @@ def check(cluster, rng, numbers, *, has_lots):
         if one.id not in before["allocations"]
     }
     waiting = {one.job_key for one in cluster.evaluations("blocked")}
-    for one, fate, leaves, successor, _ in found.prospects:
+    for one, fate, leaves, successor, *_ in found.prospects:
         assert leaves == left.get(one.id, Leaves.NEVER)
         if one.job_type is JobType.SYSTEM:
             assert fate is (Fate.STAYS if strategy is sparing else Fate.STOPS) or (

@@ -6,6 +6,7 @@ in eight hex digits, a space, and the JSON that it covers. Bytes after that line
 """
 
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 from zlib import crc32
 
@@ -75,6 +76,18 @@ def recorded_ids(machine: Machine) -> list[str]:
     with suppress(OSError):
         names.update(machine.store.names("alloc"))
     return sorted(one for one in names if "." not in one)
+
+
+def migrating_names(data_dir: Path) -> list[str]:
+    """Return the names of the allocations whose `migrate` disks are in a data directory. Blocks."""
+    names = set()
+    for path in data_dir.glob(f"{FOLDER}/*"):
+        content = path.read_bytes()
+        middle = len(content) // 2
+        halves = filter(None, map(_decoded, (content[:middle], content[middle:])))
+        if (data_dir / "alloc" / path.name).exists():
+            names |= {x.record.assignment.name for x in halves if x.record.migrates}
+    return sorted(names)
 
 
 class RecordFile:

@@ -30,7 +30,7 @@ from nodestate.agents.host.migration import LentDisks, fetch_disk
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.record_file import RecordFile, recorded_ids
 from nodestate.agents.host.recorder import RETRY_S, SAVE_S_MAX, Recorder, now_on
-from nodestate.agents.host.shutdown import ShutdownHold
+from nodestate.agents.host.shutdown import AFTER_DRAIN_S, LENDING_S_MAX, ShutdownHold
 from nodestate.agents.host.task_runner import Site
 from nodestate.agents.host.templates.rendering import Renderer
 from nodestate.agents.host.threads import READERS, WRITERS
@@ -53,9 +53,6 @@ STRAYS_EVERY_S: Final = 300.0
 LOST_WORK_S_MAX: Final = 60.0
 """How long a node that has joined again waits for its lost work to stop."""
 LEAVE_S_MAX: Final = 5.0
-AFTER_DRAIN_S: Final = 100.0
-LENDING_S_MAX: Final = 600.0
-"""How long an ending agent stays for the copies of its disks."""
 STOP_KILL_TIMEOUTS_MAX: Final = 5
 """How many kill timeouts the stop of an allocation may take: two shutdown delays, and one timeout
 each for its leader task, its other tasks and its sidecars."""
@@ -196,11 +193,10 @@ class HostAgent:
                     with suppress(TimeoutError):  # the agent may only just have started
                         async with asyncio.timeout(RESUME_S_MAX):
                             await self._has_resumed.wait()
-                deadline_s = self._machine.spec.drain_deadline_s
+                running = [self.allocations[id_].record for id_ in self._running]
                 is_node = (self._registered or self._running) and not is_leaving
-                if deadline_s and is_node and not keeps_tasks:
-                    systemd.extend_timeout(deadline_s + AFTER_DRAIN_S)
-                    await self._hold.drain()
+                if is_node and not keeps_tasks and self._hold.must_drain(running):
+                    await self._hold.drain(running)
                 elif is_node and not keeps_tasks:
                     closing = self._group.create_task(self._hold.place())
                     serving.add_done_callback(lambda _: closing.cancel())
@@ -244,7 +240,7 @@ class HostAgent:
         saying.cancel()
 
     async def _until_disks_are_copied(self, *, keeps_tasks: bool) -> None:
-        """Stay while other nodes copy disks from here: a drain ends before those copies do.
+        """Stay while other nodes copy disks from here: a deadline may end a drain before them.
 
         An agent that keeps its tasks is about to be back, and the copies go on then.
         """

@@ -23,10 +23,16 @@ from nodestate.errors import NodestateError
 from nodestate.model.job import JobType
 from nodestate.model.start_first import why_stateful
 from nodestate.model.text import format_duration
+from nodestate.system import systemd
 
 ANSWER_S_MAX: Final = 10.0
 """Longest wait for the servers: enough for an election."""
 ASK_EVERY_S: Final = 1.0
+AFTER_DRAIN_S: Final = 100.0
+HANDOVER_DEADLINE_S: Final = 60.0
+"""The deadline of a drain that an agent begins only to hand its disks over."""
+LENDING_S_MAX: Final = 600.0
+"""How long an ending agent stays for the copies of its disks."""
 
 log = structlog.get_logger()
 
@@ -47,6 +53,7 @@ class ShutdownHold:
         self._clock = clock
         self._is_wanted = False
         self._is_placed = False
+        self._deadline_s = spec.drain_deadline_s
 
     async def place(self) -> bool:
         """Place the hold if it is missing; say whether waiting would move more work away."""
@@ -59,11 +66,25 @@ class ShutdownHold:
         self._is_placed = True
         return should_wait
 
-    async def drain(self) -> None:
-        """Drain the node; return at the deadline, or as soon as waiting would move no more work."""
-        log.info("draining the node", deadline_s=self._spec.drain_deadline_s)
+    def must_drain(self, running: Iterable[AllocationRecord]) -> bool:
+        return bool(self._spec.drain_deadline_s) or self._hands_over(running)
+
+    def _hands_over(self, running: Iterable[AllocationRecord]) -> bool:
+        """Say whether the node goes for good, and has a `migrate` disk that would go with it."""
+        return not self._spec.reboot_wait_s and any(one.migrates for one in running)
+
+    async def drain(self, running: Iterable[AllocationRecord]) -> None:
+        """Drain the node; return at the deadline, or as soon as waiting would move no more work.
+
+        A node that hands disks over waits longer, since their copies may begin only at the deadline.
+        """
+        wait_s = self._deadline_s = self._deadline_s or HANDOVER_DEADLINE_S
+        if self._hands_over(running):
+            wait_s += LENDING_S_MAX
+        log.info("draining the node", deadline_s=self._deadline_s)
+        systemd.extend_timeout(wait_s + AFTER_DRAIN_S)
         try:
-            async with asyncio.timeout(self._spec.drain_deadline_s):
+            async with asyncio.timeout(wait_s):
                 while await self.place():
                     await self._clock.sleep(ASK_EVERY_S)
         except TimeoutError:
@@ -98,7 +119,7 @@ class ShutdownHold:
                 self._node.number,
                 lambda link: link.shutdown(
                     self._node,
-                    0 if is_back else round(spec.drain_deadline_s * 1e9),
+                    0 if is_back else round(self._deadline_s * 1e9),
                     start_first=spec.drain_starts_first,
                     wait_ns=None if is_back else round(spec.reboot_wait_s * 1e9),
                 ),

@@ -13,15 +13,18 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.agents.host.directory import replace_file
+from nodestate.agents.host.directory import read_identity, replace_file
 from nodestate.agents.host.facts import Facts
 from nodestate.agents.host.lifecycle.steps import ENDING_WAIT_S_MAX
-from nodestate.cli.flags import Flags, repeated
+from nodestate.agents.host.record_file import migrating_names
+from nodestate.cli.flags import Flags, repeated, switch
 from nodestate.cli.install import resolved, service
 from nodestate.cli.install.service import InstalledFile, call
+from nodestate.cli.lookup import confirm
 from nodestate.cli.node.check_flags import read_checks
 from nodestate.cli.node.joining import read_join_token, trusting
 from nodestate.cli.node.node_agent import read_spec
+from nodestate.cli.node.previews import lost_disks
 from nodestate.cli.session import (
     DECLARED,
     CommandError,
@@ -29,6 +32,8 @@ from nodestate.cli.session import (
     command,
     duration_flag,
 )
+from nodestate.errors import NodestateError
+from nodestate.inventory.machines import some_of
 from nodestate.model.text import NANOSECONDS
 from nodestate.system.resolving import ResolvingLoop
 from nodestate.system.systemd import LEFT
@@ -263,10 +268,20 @@ def _make_task_user(name: str) -> None:
         call("install", "-d", "-m700", f"-o{name}", f"-g{user.pw_gid}", user.pw_dir)
 
 
-@command("node uninstall", does="destroy", asks="nobody", flags=[service.DELETE_DATA])
+@command(
+    "node uninstall",
+    does="destroy",
+    asks="nobody",
+    flags=[
+        service.DELETE_DATA,
+        switch("yes", "delete also a disk that is still needed"),
+    ],
+)
 def _uninstall(session: Session) -> None:
     """Stop the agent and its tasks, and remove the service."""
     service.require_systemd()
+    if session.args.delete_data and CONFIG.exists():
+        _confirm_lost_disks(session)
     session.console.begin_changes()
     if service.read_earlier(session, UNIT).startswith(service.MARK):
         with suppress(CommandError):  # the agent may not run
@@ -282,3 +297,29 @@ def _uninstall(session: Session) -> None:
             as_agent = ("systemd-run", "-qPG", f"-pEnvironmentFile=-{VARIABLES}")
             call(*as_agent, *service.program(), "node", "stop-tasks", input="")
         service.keep_or_delete(session, Path(data), CONFIG, VARIABLES)
+
+
+def _confirm_lost_disks(session: Session) -> None:
+    """Name the `migrate` disks whose only copy is on this node, and ask whether to delete them."""
+    agent = replace(session, args=_AGENT.parse([f"-config={CONFIG}"]), environment={})
+    data = Path(agent.args.data_dir)
+    names = migrating_names(data)
+    if not names:
+        return
+    try:
+        identity = read_identity(data / "node.json")
+        agent = agent.with_args(token=str(identity.secret_id))
+        lines = ResolvingLoop.run(_lost_disks(agent, str(identity.id), data))
+    except NodestateError, CommandError, OSError:
+        lines = [f"No server says whether the disks of {some_of(names)} were copied."]
+    for line in lines:
+        session.console.error(f"Warning: {line}")
+    if lines and not session.args.yes:
+        confirm(session, "delete that data", "Canceling the uninstallation")
+
+
+async def _lost_disks(agent: Session, node_id: str, data: Path) -> list[str]:
+    trusted = await trusting(agent, None, data)
+    async with asyncio.timeout(PROBE_S_MAX), trusted.client() as client:
+        view = await client.nodes.drain_view(node_id)
+    return list(lost_disks(view, "this node"))

@@ -19,6 +19,7 @@ from nodestate.cli.node.previews import (
     HIDDEN_JOB,
     NO_PREVIEW,
     lacks,
+    lost_disks,
     missing_text,
     preview_text,
     warn_of_room,
@@ -43,6 +44,7 @@ from nodestate.wire.nodes import (
     DrainShown,
     DrainSpec,
     GroupShown,
+    MissingShown,
 )
 from nodestate.wire.work import Allocation
 
@@ -127,6 +129,8 @@ def _plan_summary(view: DrainShown) -> str:
         for group in view.groups or ()
         if group.job_type != "system" and (group.moving or group.next or group.waiting)
     ]
+    if view.disks and not (held_up or view.done):
+        return "The drain would wait until the node's disks have been copied."
     if not held_up:
         return "Nothing on the node holds the drain up: it would be over at once."
     count = sum(
@@ -149,6 +153,8 @@ def reason(group: GroupShown) -> str:
         "last": "all other jobs: system jobs are stopped last",
         "deadline": "the deadline: the group lets none move before",
         "ignored": "nothing: this drain leaves them alone",
+        "receiver": "the deadline: no eligible node can receive their disks",
+        "disk": "the copies of their disks",
     }
     return texts.get(group.waits_for, group.waits_for)
 
@@ -161,14 +167,18 @@ def progress(view: DrainShown) -> dict[str, str]:
     """
     lines = {}
     for group in view.groups or ():
-        text = _progress_text(group)
+        text = _progress_text(group, view.disks)
         if text and not group.next:
             label = f'job "{_job(group)}", group "{group.task_group}"'
             lines[label if group.job_id else HIDDEN_JOB] = text
     return lines
 
 
-def _progress_text(group: GroupShown) -> str:
+def _progress_text(group: GroupShown, disks: Sequence[MissingShown]) -> str:
+    if group.waits_for == "disk":
+        own = [one for one in disks if one.from_id in group.waiting]
+        text = missing_text(own, "the replacement")
+        return f"{counted(len(group.waiting), 'disk')} yet to be copied; {text}"
     if copies := group.outgoing:
         text = f"{len(copies)} kept running; {missing_text(copies, 'the copy')}"
         return text + (f"; {len(group.waiting)} to follow" if group.waiting else "")
@@ -325,6 +335,8 @@ async def _watch_progress(
             and not (session.args.ignore_system and one.job_type == _SYSTEM)
         ]
         if not (found.value.draining or any(one.moving for one in hidden)):
+            for line in lost_disks(found.value, f'node "{node_id}"'):
+                session.console.error(f"{session.now()}: Warning: {line}")
             return not any(one.next or one.waiting for one in hidden)
         now = progress(found.value)
         for name, text in now.items():

@@ -23,6 +23,7 @@ from nodestate.cli.node.node_choice import (
     choose_nodes,
 )
 from nodestate.cli.node.own_node import SELF_FLAGS, use_own_node
+from nodestate.cli.node.previews import lost_disks
 from nodestate.cli.session import CommandError, Session, as_json, command, error_prefix
 from nodestate.cli.terminal import (
     columns,
@@ -552,10 +553,11 @@ async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
         prefers_living=False,
         may_guess=not session.args.yes,
     )
-    if choice.needs_confirmation:
-        with error_prefix(doing):
-            counts = {one.id: await _work_count(client, one) for one in choice.nodes}
-        choice.confirm("purge", "Canceling purge", counts)
+    with error_prefix(doing):
+        counts = {
+            one.id: await _name_losses(session, client, one) for one in choice.nodes
+        }
+    choice.confirm("purge", "Canceling purge", counts)
 
     async def purge(shown: Node) -> NodeWritten:
         cas = session.args.cas
@@ -569,8 +571,8 @@ async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
     await choice.write(doing, purge, "purged")
 
 
-async def _work_count(client: Client, node: Node) -> int:
-    """Count the allocations that may still run on the node.
+async def _name_losses(session: Session, client: Client, node: Node) -> int:
+    """Warn of the disks that would be lost with the node, and count the work that may still run.
 
     Unlike a list of allocations, a forced drain's plan counts those that the token cannot read.
     """
@@ -579,10 +581,14 @@ async def _work_count(client: Client, node: Node) -> int:
     try:
         plan = await client.nodes.drain_view(node.id, DrainSpec(deadline=-1))
     except ResponseError as error:
+        if error.status == HTTPStatus.NOT_FOUND:
+            return 0  # the purge says so
         if error.status != HTTPStatus.METHOD_NOT_ALLOWED:
             raise
         # Nomad's servers have no such plan.
         listed = await client.nodes.allocations(node.id)
         return sum(one.client_status not in CLIENT_TERMINAL for one in listed)
+    for line in lost_disks(plan, f'node "{node.name}"'):
+        session.console.error(f"Warning: {line}")
     groups = plan.groups or ()
     return sum(len(one.moving) + len(one.next) + len(one.waiting) for one in groups)

@@ -13,6 +13,7 @@ from nodestate.cli.terminal import columns, counted, on_one_line, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.wire.nodes import (
+    DrainShown,
     DrainSpec,
     MissingShown,
     PreviewShown,
@@ -50,7 +51,8 @@ def preview_text(preview: PreviewShown, names: Mapping[str, str]) -> str:
     if len(prospects) > ROWS_MAX:
         lines.append(f"and {len(prospects) - ROWS_MAX} more; -json shows all")
     verdict = [*lacks(preview)] or ["There is room for all that has to move."]
-    return "\n".join([*lines, "", *gaps(preview), *hidden_data(preview), *verdict])
+    notes = [*gaps(preview), *hidden_data(preview), *held_back(preview)]
+    return "\n".join([*lines, "", *notes, *verdict])
 
 
 def gaps(preview: PreviewShown) -> Iterator[str]:
@@ -93,6 +95,31 @@ def hidden_data(preview: PreviewShown) -> Iterator[str]:
         yield f"Data may be left behind by {HIDDEN_JOB}."
 
 
+def held_back(preview: PreviewShown) -> Iterator[str]:
+    """Yield a line for each group that would run on, because no node can receive its disks."""
+    counts = Counter(
+        (_qualified(one.job_id, one), one.task_group)
+        for one in preview.allocations
+        if one.waits_for == "receiver"
+    )
+    for (job, group), count in counts.items():
+        whose = f'job "{job}", group "{group}"' if job else HIDDEN_JOB
+        yield (
+            f"Only a deadline moves {counted(count, 'allocation')} of {whose}: "
+            "no eligible node can receive the disk, which would be left behind"
+        )
+
+
+def lost_disks(view: DrainShown, node: str) -> Iterator[str]:
+    """Yield a line for each `migrate` disk whose data would be lost with the node."""
+    for one in view.disks[:ROWS_MAX]:
+        whose = f"{_qualified(one.name, one)} ({short_id(one.from_id, verbose=False)})"
+        whose = whose if one.name else HIDDEN_JOB
+        yield on_one_line(f"The disk of {whose} has not been copied from {node}.")
+    if len(view.disks) > ROWS_MAX:
+        yield f"Nor have {counted(len(view.disks) - ROWS_MAX, 'more disk')}."
+
+
 def _qualified(name: str, one: ProspectShown | MissingShown | VerdictShown) -> str:
     return name if one.namespace in ("", "default") else f"{name}@{one.namespace}"
 
@@ -108,7 +135,8 @@ def _fate_text(one: ProspectShown) -> str:
         "stays": stop,
     }
     left = one.left_behind and f", and leave the data of {one.left_behind} behind"
-    return texts.get(one.fate, "(not known)") + left
+    text = texts.get(one.fate, "(not known)") + left
+    return f"{text}; the drain waits for its disk" if one.waits_for == "disk" else text
 
 
 def lacks(preview: PreviewShown) -> Iterator[str]:
@@ -139,6 +167,7 @@ _LACKS: Final = {
     "unhealthy": "is unhealthy",
     "failed": "has failed",
     "given_up": "has failed and will not be rescheduled",
+    "receiver": "finds no eligible node that can receive the disk",
 }
 
 
@@ -162,7 +191,7 @@ PREVIEW_WAIT_S: Final = 5.0
 
 
 async def warn_of_room(client: Client, choice: NodeChoice, spec: DrainSpec) -> None:
-    """Warn of allocations that the drain would find no room for.
+    """Warn of allocations that the drain would find no room for, or would not move.
 
     If there is no preview, nothing is raised, so that the drain can go ahead.
     """
@@ -170,7 +199,7 @@ async def warn_of_room(client: Client, choice: NodeChoice, spec: DrainSpec) -> N
     try:
         async with asyncio.timeout(PREVIEW_WAIT_S):
             preview = await client.nodes.preview([one.id for one in choice.nodes], spec)
-        lines = list(lacks(preview))
+        lines = [*lacks(preview), *held_back(preview)]
     except (NodestateError, TimeoutError) as error:
         # Nomad's servers lack the endpoint.
         if isinstance(error, ResponseError) and error.status in {404, 405}:

@@ -29,7 +29,7 @@ from msgspec.structs import asdict, replace
 
 from nodestate.cli.node import drains
 from nodestate.cli.node.holds import drain_of
-from nodestate.cli.node.previews import lacks, missing_text
+from nodestate.cli.node.previews import held_back, lacks, missing_text
 from nodestate.cli.programs import running
 from nodestate.cli.roll.roll_program import PLAIN, living_pid, process_mark
 from nodestate.cli.roll.roll_scope import Scope
@@ -422,7 +422,7 @@ class Roll:
         }
 
     async def _lack_of_room(self, target: Target, fleet: Iterable[NodeStub]) -> str:
-        """Return a text about the allocations that would find no room; "" if all would.
+        """Return a text about the allocations that would find no room or never leave, or "".
 
         The preview covers this node, and the nodes that any roll is draining already.
         """
@@ -438,7 +438,8 @@ class Roll:
             raise StopError(
                 f"the drain's preview failed (-ignore-room skips the preview): {error}"
             ) from error
-        return "; ".join(lacks(preview))
+        stuck = () if self._options.drain.deadline else held_back(preview)
+        return "; ".join((*lacks(preview), *stuck))
 
     async def _await_others(self, others: set[_OthersHold]) -> bool:
         """Wait until another roll begins or finishes a node; return false if none does in time."""
@@ -510,14 +511,17 @@ class Roll:
             if node.is_silent:
                 raise StopError(f"it is {node.status}, so its work may still run")
             view, index = found.value, found.index
+            is_excused = self._excuses_disks(view)
             groups = [
                 one
                 for one in view.groups or ()
                 if not (spec.ignore_system_jobs and one.job_type == "system")
+                and not (is_excused and one.waits_for == "disk" and not one.moving)
             ]
             staying = sum(len(one.next) + len(one.waiting) for one in groups)
             count = staying + sum(len(one.moving) for one in groups)
-            if not (count or view.draining) and node.status is NodeStatus.READY:
+            is_over = not count and (is_excused or not view.draining)
+            if is_over and node.status is NodeStatus.READY:
                 return
             if staying and not view.draining:
                 raise StopError("its drain was cancelled")
@@ -538,6 +542,16 @@ class Roll:
                 self._say(target, left + why)
             self._doing[target.label] = f"draining, {left}"
             self._draw()
+
+    def _excuses_disks(self, view: DrainShown) -> bool:
+        """Say whether `-ignore-room` lets the roll go on, although the drain waits for disks.
+
+        Their replacements have nowhere to go, and will find the disks when the node is back.
+        """
+        waits = {one.lacks for one in view.disks} - {"node"}
+        return (
+            self._options.ignores_room and bool(waits) and waits <= {"room", "receiver"}
+        )
 
     async def _await_work(self, target: Target, *, is_held: bool) -> None:
         """Wait until the allocations that moved off the node are healthy, or the roll fails.

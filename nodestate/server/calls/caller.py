@@ -75,6 +75,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.model.versions import NOT_LIVE, is_live
+from nodestate.planning.fleet import FleetCache
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.replication.keyring import Keyring
 from nodestate.server.calls.audit import AuditLog
@@ -217,6 +218,11 @@ class Backend:
         if self.config.acl_enabled is not None:
             return self.config.acl_enabled
         return self._present.state().has_tokens
+
+    def new_fleet(self) -> FleetCache:
+        return FleetCache(
+            node_order=self.node_order, acl_enabled=self.config.acl_enabled
+        )
 
     def _new_observers(self) -> list[Observer]:
         """Make and return everything that caches a part of the state."""

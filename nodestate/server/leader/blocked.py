@@ -19,12 +19,12 @@ from nodestate.fsm.state import EVALUATIONS, State
 from nodestate.fsm.tables import Change
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import JobKey
+from nodestate.model.node_id import key_of_id
 from nodestate.model.steps import STEP_RECORDS, Steps
 from nodestate.planning.demands import Demand
 from nodestate.planning.drains import in_batches
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.placement import is_kept_waiting
-from nodestate.planning.plan import key_of_id
 from nodestate.planning.vacancies import Vacancies
 from nodestate.server.leader.broker import Rank
 

@@ -95,7 +95,8 @@ class Drainer(LeaderService):
             # Stop observing the state, because an observer slows every write a little.
             self._waiting.close()
             return DrainPlan()
-        work = plan_drains(state, clock.now_ns(), self._waiting, self._guard)
+        fleet = self._term.new_fleet(self._guard)
+        work = plan_drains(state, clock.now_ns(), self._waiting, self._guard, fleet)
         return await in_slices(work, clock)
 
     async def _mark(self, command: MarkAllocations) -> bool:

@@ -187,7 +187,7 @@ class RuleDrains(LeaderService):
             clock.now_ns(),
             keys,
             strategy,
-            self._term.node_order,
+            self._term.new_fleet,
         )
         return await in_slices(work, clock)
 

@@ -20,6 +20,7 @@ from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.machine import SLICED_EVENTS_MIN
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS, State
 from nodestate.interfaces import Metrics
+from nodestate.model.allocation import DISK_CANNOT_FOLLOW
 from nodestate.model.command import (
     SERVER,
     ApplyPlan,
@@ -40,7 +41,6 @@ from nodestate.model.steps import filtered, ordered
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.demands import demand_of
 from nodestate.planning.drains import in_batches
-from nodestate.planning.fleet import FleetCache
 from nodestate.planning.guard import of_job
 from nodestate.planning.plan import child_of
 from nodestate.planning.ranking import MISSING_CONSUL, MISSING_DEVICES
@@ -160,7 +160,7 @@ class Scheduler(LeaderService):
         self._endings = Endings(self._guard)
         self._ended_waits = EndedWaits(self._guard)
         self._suspects = SearchGuard(self._guard)
-        self._fleet = FleetCache(self._suspects, term.node_order)
+        self._fleet = term.new_fleet(self._suspects)
 
     def evaluation_count(self) -> int:
         """Return the number of evaluations in the broker."""
@@ -351,9 +351,10 @@ class Scheduler(LeaderService):
         # Set before the search, so that `_block` can lower it meanwhile.
         self._room_index = index
         # Nodes come to fit without a change of their own: when the last node with Consul
-        # goes, when the node with a sticky disk is waited for no longer, and when the state's
-        # version is raised to one with devices.
-        self._enqueue_all(self._blocked.unblock_kept_off(MISSING_CONSUL, nodes_index))
+        # goes, when a drain no longer waits for a disk's copy, when the node with a sticky disk is
+        # waited for no longer, and when the state's version is raised to one with devices.
+        for reason in (MISSING_CONSUL, DISK_CANNOT_FOLLOW):
+            self._enqueue_all(self._blocked.unblock_kept_off(reason, nodes_index))
         self._enqueue_all(self._blocked.unblock_awaiting_disks(nodes_index))
         self._enqueue_all(
             self._blocked.unblock_kept_off(MISSING_DEVICES, settings_index)
@@ -641,7 +642,7 @@ class Scheduler(LeaderService):
         if error:
             # Every node raised, so the job is to blame. The old `FleetCache` would remember those
             # nodes as left out.
-            self._fleet = FleetCache(self._suspects, self._term.node_order)
+            self._fleet = self._term.new_fleet(self._suspects)
             raise error
         return command
 

@@ -17,7 +17,8 @@ from nodestate.interfaces import Counter, Proposer, StateView
 from nodestate.model.command import Command
 from nodestate.model.outcome import NotAnswered, Outcome
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.guard import Subject
+from nodestate.planning.fleet import FleetCache
+from nodestate.planning.guard import UNGUARDED, Guard, Subject
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.server.leader.guard import ServiceGuard
 from nodestate.watches.watch import Waiter, Watch, table_key
@@ -59,6 +60,9 @@ class LeaderTerm:
     since_outage_s: float = math.inf
     """How long after the end of the servers' last outage this term began."""
     guards: dict[str, ServiceGuard] = field(default_factory=dict)
+
+    def new_fleet(self, guard: Guard = UNGUARDED) -> FleetCache:
+        return FleetCache(guard, self.node_order, acl_enabled=self.config.acl_enabled)
 
     def guard(self, name: str) -> ServiceGuard:
         """Return the guard of the service with this name, creating the guard on first use."""

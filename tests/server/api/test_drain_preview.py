@@ -86,6 +86,7 @@ async def test_the_drain_view_of_an_undrained_node_shows_what_a_drain_would_do(w
         "Deadline": None,
         "IgnoreSystemJobs": False,
         "StartFirst": False,
+        "Disks": [],
     }
     assert [group["JobID"] for group in shown["Groups"]] == ["bat", "sys", "web"]
     found = groups(shown)

@@ -73,7 +73,7 @@ EXPECTED = {
     (WRITE, "/v1/nodes/alertmanager"): "node write",
     (WRITE, "/v1/nodes/give-up"): "node write",
     (WRITE, "/v1/nodes/heartbeat"): "node write",
-    (READ, "/v1/node/:id/drain"): "node read",
+    (READ, "/v1/node/:id/drain"): "node read, or the node's secret",
     (WRITE, "/v1/node/:id/drain"): "node write, or the node's secret",
     (WRITE, "/v1/node/:id/purge"): "node write",
     (WRITE, "/v1/node/:id/eligibility"): "node write",

@@ -7,10 +7,8 @@ from nodestate.model import command as commands
 from nodestate.model.batch import Periodic
 from nodestate.model.job import Constraint, JobKey, JobType
 from nodestate.model.node import NodeStatus
+from nodestate.model.node_id import key_of_id
 from nodestate.model.outcome import ReadTroubles
-from nodestate.planning import (
-    plan,
-)
 from tests.fakes import settle
 from tests.planning.clusters import roomy
 from tests.planning.rolling import service
@@ -29,7 +27,7 @@ QUICK = ServerConfig(
 
 
 def key_of(number):
-    return plan.key_of_id(roomy(number).id)
+    return key_of_id(roomy(number).id)
 
 
 def beat_of(number):

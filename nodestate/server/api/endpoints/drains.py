@@ -18,9 +18,7 @@ from nodestate.fsm.keys import (
     node_allocations_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, State
-from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.jobspec.drivers import driver_advice
-from nodestate.jobspec.features import DISK_MIGRATION, features_of
 from nodestate.languages.query.filters import Filter
 from nodestate.model.allocation import (
     MISSING_DRIVERS,
@@ -35,7 +33,8 @@ from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.start_first import why_stateful
 from nodestate.model.steps import Steps, mapped
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
-from nodestate.planning.drains import GroupDrain, view_drain
+from nodestate.planning.disks import is_copied
+from nodestate.planning.drains import GroupDrain, Waits, view_drain
 from nodestate.planning.gaps import Gap, Verdict
 from nodestate.planning.moves import Missing, missing_work
 from nodestate.planning.preview import (
@@ -46,6 +45,7 @@ from nodestate.planning.preview import (
     preview_in_turns,
     private_copy,
 )
+from nodestate.planning.receivers import NodeDisks, Receivers
 from nodestate.server.api import call as api_call, request
 from nodestate.server.api.call import HttpCall, text_reply
 from nodestate.server.api.endpoints.nodes import strategy_of
@@ -65,7 +65,7 @@ from nodestate.server.api.route import (
 )
 from nodestate.server.calls.audit import Audit
 from nodestate.server.calls.options import Query
-from nodestate.server.calls.permissions import NODE_READ
+from nodestate.server.calls.permissions import NODE_READ, NODE_READ_OR_OWN_AGENT
 from nodestate.server.calls.problems import too_large
 from nodestate.server.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.watches.watch import WatchKey, record_key
@@ -128,6 +128,7 @@ async def read_drain(call: HttpCall) -> Reply:
             current_index,
             *_watch_keys(state, key),
         )
+    disks = await judge_disks(call, key)
     state = backend.view.state()
     headers = api_call.read_headers(call, options, _index(state))
     node = state.node(key)
@@ -143,7 +144,7 @@ async def read_drain(call: HttpCall) -> Reply:
         strategy = replace(strategy, start_first=starts_first or UNSET)
     now_ns = backend.clock.now_ns()
     imagined = None if strategy is ongoing else strategy
-    view = view_drain(state, key, now_ns, imagined)
+    view = view_drain(state, key, now_ns, imagined, disks)
     assert view is not None, "there is a node, and a drain to look at"
     drained = Counter(
         (one.job_key, one.task_group)
@@ -179,8 +180,16 @@ async def read_drain(call: HttpCall) -> Reply:
         ),
         preview=preview,
         missing=missing,
+        disks=tuple(_missing_shown(call, one) for one in view.disks),
     )
     return call.json(shown, headers=headers)
+
+
+async def judge_disks(call: HttpCall, key: NodeKey) -> NodeDisks:
+    """Return the node's `migrate` disks, as the drainer sees them."""
+    backend = call.backend
+    work = Receivers(backend.view.state(), backend.new_fleet()).judge(key)
+    return await in_slices(work, backend.clock)
 
 
 def _drain_asked_for(query: Query) -> tuple[int | None, bool | None]:
@@ -416,21 +425,21 @@ def _rehearsed(
     """Run the simulation on `copy`, in steps, and return the answer.
 
     With `parallel`, that many nodes are drained at a time, in the order of `keys`. Only the
-    allocations that find no room or leave data behind are then listed. Otherwise all nodes go at
+    allocations that find no room, or whose data cannot follow, are then listed. Otherwise all nodes go at
     once.
     """
     now_ns = call.backend.clock.now_ns()
     if not parallel:
         keys = sorted(keys)
-    order = call.backend.node_order
-    rehearsal = DrainSimulation(copy, index, now_ns, order)
+    new_fleet = call.backend.new_fleet
+    rehearsal = DrainSimulation(copy, index, now_ns, new_fleet)
     allocation_count = yield from rehearsal.ask_about(keys)
     if allocation_count > PREVIEW_ALLOCATIONS_MAX:
         what = "the number of allocations on the nodes"
         raise too_large(what, "PREVIEW_ALLOCATIONS_MAX", PREVIEW_ALLOCATIONS_MAX)
     if parallel:
         steps = preview_in_turns(
-            copy, index, now_ns, keys, strategy, parallel, work_max, order
+            copy, index, now_ns, keys, strategy, parallel, work_max, new_fleet
         )
     else:
         steps = rehearsal.preview(strategy, work_max)
@@ -438,7 +447,13 @@ def _rehearsed(
     no_room_count = sum(one.fate is Fate.NO_ROOM for one in prospects)
     shown = yield from mapped(partial(_prospect_shown, call, copy), prospects)
     if parallel:
-        shown = [one for one in shown if one.fate == Fate.NO_ROOM or one.left_behind]
+        shown = [
+            one
+            for one in shown
+            if one.fate == Fate.NO_ROOM
+            or one.left_behind
+            or one.waits_for == Waits.RECEIVER
+        ]
     return PreviewShown(
         node_ids=tuple(copy.nodes[key].id for key in keys),
         fits=is_complete and not no_room_count,
@@ -480,7 +495,7 @@ def _prospect_shown(call: HttpCall, state: State, prospect: Prospect) -> Prospec
     Its id, names, job type, `reason` and `left_behind` are left out unless the caller may read its
     job. The nodes are always shown.
     """
-    allocation, fate, leaves, successor, failure = prospect
+    allocation, fate, leaves, successor, failure, _ = prospect
     shown = ProspectShown(
         node_id=allocation.node_id,
         fate=fate,
@@ -488,6 +503,7 @@ def _prospect_shown(call: HttpCall, state: State, prospect: Prospect) -> Prospec
         to_node_id="" if successor is None else successor.node_id,
         to_node_name="" if successor is None else successor.node_name,
         ruled_out=failure is not None and failure.is_ruled_out,
+        waits_for=_wait_of(call, state, prospect),
     )
     if not call.may(READ_JOB, allocation.namespace):
         return shown
@@ -522,15 +538,38 @@ def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
         or prospect.leaves is Leaves.NEVER
     ):
         return ""
-    successor = prospect.successor or allocation
-    nodes = [state.nodes[one.node_key] for one in (allocation, successor)]
-    # A disk is copied only between agents of one kind, and by Nomad's only while ACLs are off.
-    is_copied = all(DISK_MIGRATION in features_of(one.attributes) for one in nodes) or (
-        all(map(is_nomad_agent, nodes)) and not call.backend.has_acls
-    )
-    if group.ephemeral_disk.migrate and is_copied:
+    if _has_copied_disk(call, state, prospect):
         group = replace(group, ephemeral_disk=EphemeralDisk())
     return why_stateful(group)
+
+
+def _has_copied_disk(call: HttpCall, state: State, prospect: Prospect) -> bool:
+    """Say whether the allocation has a `migrate` disk that its replacement would get."""
+    allocation = prospect.allocation
+    job = state.job_of(allocation)
+    group = job.group(allocation.task_group) if job else None
+    if group is None or not group.ephemeral_disk.migrate:
+        return False
+    source = state.nodes[allocation.node_key]
+    target = state.nodes[(prospect.successor or allocation).node_key]
+    return is_copied(source, target, has_acls=call.backend.has_acls)
+
+
+def _wait_of(call: HttpCall, state: State, prospect: Prospect) -> Waits:
+    """Return what the drain would wait for because of the allocation's `migrate` disk."""
+    if prospect.is_held:
+        return Waits.RECEIVER
+    failure = prospect.failure
+    may_move = prospect.successor or (failure and not failure.is_ruled_out)
+    node = state.nodes[prospect.allocation.node_key]
+    is_awaited = (
+        may_move
+        and prospect.leaves is Leaves.SOON
+        and node.has_real_agent
+        and not node.is_silent
+    )
+    is_disk = is_awaited and _has_copied_disk(call, state, prospect)
+    return Waits.DISK if is_disk else Waits.NOTHING
 
 
 REASONS_MAX: Final = 3
@@ -575,7 +614,7 @@ ROUTES: Final = (
         "/v1/node/:id/drain",
         "node.read_drain",
         read_drain,
-        NODE_READ,
+        NODE_READ_OR_OWN_AGENT,
         read_of(
             "Show what a drain does, or would do",
             DrainShown,

@@ -27,6 +27,7 @@ from nodestate.planning.room import has_room
 from nodestate.planning.roster import Roster
 from nodestate.planning.views import JobViews
 from nodestate.server.api.call import HttpCall, index_line
+from nodestate.server.api.endpoints.drains import judge_disks
 from nodestate.server.api.endpoints.nodes import (
     last_segment,
     reason_for,
@@ -156,13 +157,16 @@ async def follow_shutdown(call: HttpCall) -> Reply:
 async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -> bool:
     """Say whether more work would move or end if the agent delayed its shutdown.
 
-    That needs a group in the drain's `advancing`. If the node keeps its work until it returns
+    That needs a disk that is being copied, or a group in the drain's `advancing`. If the node keeps its work until it returns
     (`keeps_work_through_shutdown`), an allocation of such a group must also be leaving already,
     or have room on another node.
     """
-    state = call.backend.view.state()
     key = call.node_key()
-    view = view_drain(state, key, now_ns, drain)
+    disks = await judge_disks(call, key)
+    state = call.backend.view.state()
+    view = view_drain(state, key, now_ns, drain, disks)
+    if view and view.is_handing_over:
+        return True
     groups = view.advancing if view else []
     if not keeps_work_through_shutdown(state.node(key)):
         return bool(groups)

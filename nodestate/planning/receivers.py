@@ -1,0 +1,144 @@
+"""Finds out which nodes could receive a `migrate` disk, and so what a drain must do about it."""
+
+from collections.abc import Callable, Hashable, Sequence
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from nodestate.fsm.shutdowns import stays
+from nodestate.fsm.state import State
+from nodestate.jobspec.agent_support import needs_consul
+from nodestate.jobspec.constraints import asks_distinct_hosts
+from nodestate.model.allocation import Allocation
+from nodestate.model.conditions import PASSING_REASONS
+from nodestate.model.job import Job, TaskGroup
+from nodestate.model.node import Node, NodeKey
+from nodestate.model.steps import STEP_RECORDS, Steps
+from nodestate.planning.disks import Disk, copy_method, disks_on
+from nodestate.planning.fleet import FleetCache, is_ready
+from nodestate.planning.ranking import Conditions
+
+
+class Way(Enum):
+    """Whether a disk can leave its node. Room is not considered."""
+
+    OPEN = auto()
+    """An eligible node can receive the disk, or a replacement has been placed."""
+    BLOCKED = auto()
+    """Another node meets the group's constraints, but no eligible one can receive the disk."""
+    NONE = auto()
+    """No other node, open or not, meets the group's constraints; or the disk waits for its node
+    to return from a shutdown."""
+
+
+class NodeDisks(NamedTuple):
+    """The `migrate` disks of one node, each with its way."""
+
+    ways: Sequence[tuple[Disk, Way]] = ()
+    held_ids: frozenset[str] = frozenset()
+    """The holders that a drain lets run until its deadline, because their disks cannot follow."""
+
+    @property
+    def awaited(self) -> list[Disk]:
+        """Return the disks without whose copy a drain is not complete, until its deadline."""
+        return [disk for disk, way in self.ways if way is not Way.NONE]
+
+
+NO_DISKS: Final = NodeDisks()
+
+
+class Receivers:
+    """Judges the disks of nodes for one pass, and searches the fleet once for each group.
+
+    The state may change between steps; results are not renewed then.
+    """
+
+    def __init__(self, state: State, fleet: FleetCache) -> None:
+        self._state = state
+        self._fleet = fleet
+        self._found: dict[Hashable, list[NodeKey]] = {}
+
+    def judge(self, key: NodeKey) -> Steps[NodeDisks]:
+        disks = disks_on(self._state, key)
+        if not disks:
+            return NO_DISKS
+        node = self._state.nodes[key]
+        ways = []
+        for disk in disks:
+            way = yield from self._way(node, disk)
+            ways.append((disk, way))
+        blocked = (disk.holder for disk, way in ways if way is Way.BLOCKED)
+        # The work of a silent node does not run on, as far as anybody knows.
+        held = (one.id for one in blocked if not (one.is_terminal or node.is_silent))
+        return NodeDisks(ways, frozenset(held))
+
+    def _way(self, source: Node, disk: Disk) -> Steps[Way]:
+        if stays(self._state, disk.holder):
+            return Way.NONE
+        if disk.is_being_copied:
+            return Way.OPEN
+        has_acls = self._fleet.has_acls(self._state)
+        method = copy_method(source, has_acls=has_acls)
+
+        def can_receive(node: Node) -> bool:
+            is_open = is_ready(node) and not node.is_unreachable
+            return is_open and copy_method(node, has_acls=has_acls) is method
+
+        if method and (yield from self._has_other(disk.holder, method, can_receive)):
+            return Way.OPEN
+        has_other = yield from self._has_other(disk.holder, None, lambda _: True)
+        return Way.BLOCKED if has_other else Way.NONE
+
+    def _has_other(
+        self, holder: Allocation, name: Hashable, is_wanted: Callable[[Node], bool]
+    ) -> Steps[bool]:
+        """Say whether a wanted node other than the holder's fits; `name` stands for `is_wanted`."""
+        job = self._state.job(holder.job_key)
+        group = job.group(holder.task_group) if job else None
+        if job is None or group is None:
+            return False
+        question = job.key, group.name, name
+        if question not in self._found:
+            self._found[question] = yield from self._two_fitting(job, group, is_wanted)
+        return any(key != holder.node_key for key in self._found[question])
+
+    def _two_fitting(
+        self, job: Job, group: TaskGroup, is_wanted: Callable[[Node], bool]
+    ) -> Steps[list[NodeKey]]:
+        """Return up to two wanted nodes that meet the constraints: one is not any holder's own."""
+        state, fleet = self._state, self._fleet
+        has_consul = needs_consul(job, group) and (
+            yield from fleet.has_consul(state, job)
+        )
+        conditions = Conditions(
+            job, group, requires_consul=has_consul, is_early=state.is_early(job)
+        )
+        survey = fleet.survey(job, conditions)
+        keys: list[NodeKey] = []
+        for count, (key, node) in enumerate(state.ordinary_nodes.copy().items(), 1):
+            if count % STEP_RECORDS == 0:
+                yield
+            if not (job.is_for(node) and is_wanted(node)):
+                continue
+            refusal = (yield from survey.check(key, node)).refusal
+            if refusal in (None, *PASSING_REASONS) and not _is_taken(
+                state, key, job, group
+            ):
+                keys.append(key)
+                if len(keys) == 2:
+                    break
+        return keys
+
+
+def _is_taken(state: State, key: NodeKey, job: Job, group: TaskGroup) -> bool:
+    """Say whether `distinct_hosts` keeps the group off a node.
+
+    `distinct_property` is not looked at, and so counts as a lack of room.
+    """
+    is_alone_in_job = asks_distinct_hosts(job.constraints)
+    if not (is_alone_in_job or asks_distinct_hosts(group.constraints)):
+        return False
+    return any(
+        one.job_key == job.key and (is_alone_in_job or one.task_group == group.name)
+        for one in state.allocations_on(key)
+        if not one.is_terminal
+    )

@@ -1,0 +1,385 @@
+"""Tests what drains, placements and garbage collection do for a disk with `migrate`."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.allocation import (
+    DISK_CANNOT_FOLLOW,
+    DeploymentStatus,
+    TaskEvent,
+    TaskState,
+)
+from nodestate.model.command import MarkAllocations, SetHold
+from nodestate.model.holds import SHUTDOWN
+from nodestate.model.job import Constraint, EphemeralDisk
+from nodestate.model.node import DrainStrategy, NodeStatus
+from nodestate.model.text import Timestamp
+from nodestate.model.versions import AWAITED_DISKS_VERSION, LATEST_VERSION
+from nodestate.planning.disks import disk_holders, disks_on
+from nodestate.planning.drains import view_drain
+from nodestate.planning.fleet import FleetCache
+from nodestate.planning.garbage import ANY_AGE, plan_garbage
+from nodestate.planning.preview import DrainSimulation, private_copy
+from nodestate.planning.receivers import Receivers
+from tests.build import NOMADS_AGENT, OWN_AGENT, new_state
+from tests.planning.clusters import roomy
+from tests.planning.doubting import Doubting, job
+from tests.planning.rolling import home, with_group
+from tests.planning.works import SECOND_NS
+from tests.steps import finish
+
+SIMULATED = {**OWN_AGENT, "nomad.advertise.address": "192.0.2.1:4646"}
+MIGRATE = {"EphemeralDisk": {"Migrate": True}}
+STARTED = {"app": TaskState(state="running", started_at=Timestamp(1))}
+FULL = 10
+HOUR_S = 3600
+
+
+def machine(number, attributes=OWN_AGENT, cpu=1000):
+    return roomy(number, cpu, attributes=attributes)
+
+
+class Copying(Doubting):
+    """The job has run on node 0. A replacement starts only when the test says so."""
+
+    def __init__(
+        self, *others, wanted=None, attributes=OWN_AGENT, version=LATEST_VERSION
+    ):
+        super().__init__(new_state(version=version))
+        self.add(machine(0, attributes)).register(wanted or job(**MIGRATE)).lead()
+        self.old_id = self.on(0)[0].id
+        self.start().add(*others).rest()
+
+    @property
+    def old(self):
+        return self.state.allocations[self.old_id]
+
+    @property
+    def node(self):
+        return self.state.nodes[self.key(0)]
+
+    def obey(self):
+        for one in list(self.state.allocations.values()):
+            if one.is_stopping and not self.state.nodes[one.node_key].is_silent:
+                self.report(one, client_status="complete")
+        return self
+
+    def start(self):
+        healthy = DeploymentStatus(healthy=True)
+        fields = {"task_states": STARTED, "deployment_status": healthy}
+        return self.report(*self.live(), client_status="running", **fields).rest()
+
+    def disks(self, **fleet):
+        return finish(Receivers(self.state, FleetCache(**fleet)).judge(self.key(0)))
+
+    def view(self):
+        return view_drain(self.state, self.key(0), self.now_ns, disks=self.disks())
+
+    def says(self):
+        """Return what the drain's view says: the group's wait, and what the disk lacks."""
+        view = self.view()
+        assert not view.is_done
+        return view.groups[0].waits, [one.lack for one in view.disks]
+
+    def collect_all(self):
+        while command := finish(plan_garbage(self.state, self.now_ns, ANY_AGE)):
+            self.accept(command)
+        return self
+
+
+# The end of a drain
+
+
+def test_a_drain_is_complete_only_once_the_replacement_has_started():
+    cluster = Copying(machine(1)).drain(0).rest()
+    assert cluster.says() == ("disk", ["start"])
+
+    assert not cluster.start().node.is_draining
+    assert cluster.node.events[-1].details is None
+
+
+def test_a_drain_waits_for_room_for_its_disk():
+    cluster = Copying(machine(1, cpu=FULL)).drain(0).rest()
+    assert cluster.says() == ("disk", ["room"])
+
+    cluster.collect_all().add(machine(2)).rest()
+    assert disk_holders(cluster.state, cluster.live()[0]) == [cluster.old]
+    assert not cluster.start().node.is_draining
+
+
+def test_a_drain_gives_its_disk_up_at_the_deadline_and_says_so():
+    cluster = Copying(machine(1)).drain(0, HOUR_S).rest().after(HOUR_S - 1)
+    assert cluster.node.is_draining
+
+    assert cluster.after(1).node.events[-1].details == {"deadline_reached": "true"}
+    assert [one.holder for one in disks_on(cluster.state, cluster.key(0))] == [
+        cluster.old
+    ]
+
+
+def test_a_forced_drain_ends_at_once():
+    assert not Copying(machine(1)).drain(0, -1).rest().node.is_draining
+
+
+PINNED = Constraint(l_target="${node.unique.name}", r_target="node-0", operand="=")
+APART = Constraint(operand="distinct_hosts")
+
+
+@pytest.mark.parametrize(
+    "cluster",
+    [
+        lambda: Copying(machine(1, SIMULATED), attributes=SIMULATED),
+        lambda: Copying(machine(1, None), attributes=None),
+        lambda: Copying(roomy(1, drivers={})),
+        lambda: Copying(
+            roomy(1, datacenter="far"),
+            wanted=replace(job(**MIGRATE), datacenters=("dc1",)),
+        ),
+        lambda: Copying(
+            machine(1), wanted=replace(job(**MIGRATE), constraints=(PINNED,))
+        ),
+        lambda: Copying(machine(1), wanted=job("system", **MIGRATE)),
+        lambda: Copying(machine(1), wanted=job(EphemeralDisk={"Sticky": True})),
+    ],
+    ids=[
+        "simulated",
+        "no agent",
+        "no driver",
+        "datacenter",
+        "pinned",
+        "system",
+        "sticky",
+    ],
+)
+def test_a_drain_waits_for_no_disk_that_is_not_needed(cluster):
+    assert not cluster().drain(0).rest().node.is_draining
+
+
+def test_a_drain_waits_for_no_disk_if_every_other_node_has_an_instance_already():
+    wanted = replace(job(Count=2, **MIGRATE), constraints=(APART,))
+    cluster = Copying(machine(1), wanted=wanted).start()
+
+    assert not cluster.drain(0).rest().node.is_draining
+
+
+def test_a_disk_that_is_being_copied_is_awaited_although_its_heir_fills_the_last_node():
+    wanted = replace(job(**MIGRATE), constraints=(APART,))
+
+    assert Copying(machine(1), wanted=wanted).drain(0).rest().node.is_draining
+
+
+@pytest.mark.parametrize("cpu", [1000, FULL])
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda x: x.deregister(),
+        lambda x: x.deregister(is_purge=True),
+        lambda x: x.deregister(is_purge=True).register(job(**MIGRATE)),
+        lambda x: x.register(with_group(x.job, count=0)),
+        lambda x: x.register(with_group(x.job, name="other")),
+        lambda x: x.register(
+            with_group(x.job, ephemeral_disk=EphemeralDisk(size_mb=300))
+        ),
+    ],
+    ids=["stop", "purge", "purge and run", "scale", "other group", "no migrate"],
+)
+def test_a_drain_completes_when_the_job_no_longer_wants_the_disk(change, cpu):
+    cluster = Copying(machine(1, cpu=cpu)).drain(0).rest()
+
+    assert not change(cluster).rest().node.is_draining
+
+
+@pytest.mark.parametrize(
+    ("attempts", "status", "waits"),
+    [(1, "complete", False), (0, "failed", False), (1, "failed", True)],
+)
+def test_a_drain_waits_for_the_disk_of_batch_work_only_if_the_work_runs_again(
+    attempts, status, waits
+):
+    wanted = job("batch", ReschedulePolicy={"Attempts": attempts}, **MIGRATE)
+    cluster = Copying(machine(1), wanted=wanted).drain(0).rest()
+
+    assert (
+        cluster.report(cluster.old, client_status=status).rest().node.is_draining
+        is waits
+    )
+
+
+# Agents that cannot copy
+
+
+@pytest.mark.parametrize(
+    "cluster",
+    [
+        lambda: Copying(machine(1, NOMADS_AGENT)),
+        lambda: Copying(machine(1), attributes=NOMADS_AGENT),
+        lambda: Copying(machine(1), machine(2, NOMADS_AGENT)).set_eligibility(
+            1, "ineligible"
+        ),
+        lambda: Copying(machine(1), machine(2, NOMADS_AGENT)).suspect(1),
+    ],
+)
+def test_work_runs_until_the_deadline_if_no_eligible_node_can_receive_its_disk(cluster):
+    cluster = cluster().drain(0, HOUR_S).rest().after(HOUR_S - 1)
+    assert (cluster.says(), cluster.live()) == (
+        ("receiver", ["receiver"]),
+        [cluster.old],
+    )
+
+    assert not cluster.after(1).node.is_draining
+    assert home(cluster.live()[0]) != 0
+
+
+def test_work_that_a_drain_holds_back_moves_when_a_receiver_joins():
+    cluster = Copying(machine(1, NOMADS_AGENT)).drain(0).rest()
+
+    assert [home(one) for one in cluster.add(machine(2)).rest().live()] == [2]
+
+
+@pytest.mark.parametrize("acl_enabled", [False, True])
+def test_nomads_agents_exchange_disks_only_without_acls(acl_enabled):
+    cluster = Copying(machine(1, NOMADS_AGENT), attributes=NOMADS_AGENT)
+
+    assert bool(cluster.disks(acl_enabled=acl_enabled).held_ids) is acl_enabled
+
+
+@pytest.mark.parametrize("deadline_s", [-1, HOUR_S])
+def test_a_replacement_prefers_a_node_that_can_receive_its_disk(deadline_s):
+    others = [machine(number, NOMADS_AGENT, 200) for number in range(1, 9)]
+    cluster = Copying(*others, machine(9, cpu=9000)).drain(0, deadline_s).rest()
+
+    assert [home(one) for one in cluster.live()] == [9]
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        lambda x: x.after(HOUR_S),
+        lambda x: x.drain(0, -1),
+        lambda x: x.stop_drain(0),
+        lambda x: x.purge(0),
+        lambda x: x.lose(0),
+    ],
+    ids=["deadline", "force", "cancel", "purge", "silence"],
+)
+def test_a_replacement_waits_for_room_on_a_receiver_only_as_long_as_the_drain(end):
+    cluster = Copying(machine(1, NOMADS_AGENT), machine(2, cpu=FULL)).drain(0).rest()
+    (blocked,) = cluster.evaluations("blocked")
+    assert DISK_CANNOT_FOLLOW in blocked.failed_tg_allocs["g"].constraint_filtered
+
+    assert [home(one) for one in end(cluster).rest().live()] == [1]
+
+
+@pytest.mark.parametrize(
+    ("others", "deadline_s", "fate", "is_held"),
+    [
+        ([machine(1)], HOUR_S, "moves", False),
+        ([machine(1, NOMADS_AGENT)], HOUR_S, "moves", True),
+        ([machine(1, NOMADS_AGENT)], 0, "stays", True),
+    ],
+)
+def test_a_preview_says_that_work_is_held_back(others, deadline_s, fate, is_held):
+    cluster = Copying(*others)
+    simulation = DrainSimulation(
+        private_copy(cluster.state), cluster.index, cluster.now_ns
+    )
+    finish(simulation.ask_about([cluster.key(0)]))
+
+    found = finish(
+        simulation.preview(DrainStrategy(deadline=deadline_s * SECOND_NS), 10**5)
+    )
+
+    assert [(one.fate, one.is_held) for one in found.prospects] == [(fate, is_held)]
+
+
+# Copies that fail
+
+
+def test_the_holder_is_kept_and_found_however_many_copies_have_failed():
+    policy = {"Delay": 5 * SECOND_NS, "DelayFunction": "constant", "Unlimited": True}
+    wanted = job(ReschedulePolicy=policy, Update={"MaxParallel": 0}, **MIGRATE)
+    cluster = Copying(machine(1), wanted=wanted).drain(0).rest()
+    for _ in range(34):
+        cluster.fail(*cluster.live()).rest()
+        assert cluster.says() == ("disk", ["failed"])
+        cluster.after(5)
+
+    cluster.collect_all()
+    assert disk_holders(cluster.state, cluster.live()[0]) == [cluster.old]
+    assert len(cluster.start().collect_all().state.allocations) == 1
+
+
+def test_a_poststop_task_does_not_make_an_allocation_the_holder():
+    wanted = job(**MIGRATE)
+    main = wanted.task_groups[0].tasks[0]
+    last = job(
+        Tasks=[{"Name": "last", "Driver": "exec", "Lifecycle": {"Hook": "poststop"}}]
+    )
+    wanted = with_group(wanted, tasks=(main, *last.task_groups[0].tasks))
+    cluster = Copying(machine(1), wanted=wanted).drain(0).rest().add(machine(2))
+
+    cluster.drain(1, -1).lead()
+    cluster.report(
+        *cluster.on(1), client_status="complete", task_states={"last": STARTED["app"]}
+    )
+
+    assert disk_holders(cluster.state, cluster.rest().live()[0]) == [cluster.old]
+
+
+def test_after_a_failed_copy_the_replacement_returns_to_its_data():
+    cluster = Copying(machine(1)).drain(0).rest().stop_drain(0, mark_eligible=True)
+
+    cluster.fail(*cluster.live()).rest().after(30)
+
+    assert [home(one) for one in cluster.live()] == [0]
+
+
+@pytest.mark.parametrize("version", [AWAITED_DISKS_VERSION - 1, AWAITED_DISKS_VERSION])
+def test_batch_work_that_has_finished_stops_the_replacement_that_waits_for_its_disk(
+    version,
+):
+    cluster = Copying(machine(1), wanted=job("batch", **MIGRATE), version=version)
+    cluster.lose(0).rest().set_status(0, NodeStatus.READY)
+
+    done = TaskState(state="dead", events=(TaskEvent(type="Terminated"),))
+    cluster.report(cluster.old, client_status="complete", task_states={"app": done})
+
+    assert bool(cluster.live()) is (version < AWAITED_DISKS_VERSION)
+
+
+# Garbage collection, and shutdowns
+
+
+@pytest.mark.parametrize("cpu", [1000, FULL])
+def test_garbage_collection_keeps_a_node_until_its_disk_is_no_longer_needed(cpu):
+    cluster = Copying(machine(1, cpu=cpu)).drain(0, -1).rest()
+
+    cluster.set_status(0, NodeStatus.DOWN).rest().collect_all()
+    assert cluster.key(0) in cluster.state.nodes
+
+    cluster.add(machine(2)).rest().start().collect_all()
+    assert cluster.key(0) not in cluster.state.nodes
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "version", "is_handed_over"),
+    [(0, LATEST_VERSION, True), (1, LATEST_VERSION, False), (0, 13, False)],
+)
+def test_only_a_shutdown_for_good_hands_the_disk_over(wait_s, version, is_handed_over):
+    cluster = Copying(machine(1), version=version)
+    drain = DrainStrategy(deadline=60 * SECOND_NS)
+
+    cluster.do(SetHold, key=cluster.key(0), owner=SHUTDOWN, drain=drain, wait_ns=wait_s)
+
+    assert cluster.rest().node.is_draining is is_handed_over
+    assert [home(one) for one in cluster.live()] == [int(is_handed_over)]
+
+
+def test_an_agent_that_goes_for_good_is_told_to_stay_until_its_disk_has_arrived():
+    cluster = Copying(machine(1), wanted=job(Migrate={"MaxParallel": 0}, **MIGRATE))
+
+    assert cluster.drain(0).rest().view().is_handing_over
+    assert (
+        cluster.do(MarkAllocations, ids=(cluster.old_id,)).rest().view().is_handing_over
+    )
+    assert not Copying(machine(1, cpu=FULL)).drain(0).rest().view().is_handing_over
