@@ -13,8 +13,8 @@ from nodestate.model.command import (
     ReleaseHold,
     SetHold,
 )
-from nodestate.model.holds import SHUTDOWN
-from nodestate.model.node import NodeStatus
+from nodestate.model.holds import SHUTDOWN, hold_of
+from nodestate.model.node import DrainStrategy, NodeStatus
 from tests.planning.rolling import home
 from tests.planning.stories.world import (
     NODE_NAMES,
@@ -26,7 +26,10 @@ from tests.planning.stories.world import (
 )
 from tests.planning.works import SECOND_NS
 
+DRAIN_S = 1800
 REBOOT_WAIT_NS = 600 * SECOND_NS
+SHUTDOWN_DRAIN = DrainStrategy(deadline=60 * SECOND_NS)
+OPERATOR = "oncall"
 
 # The job
 
@@ -94,7 +97,7 @@ def _purge_and_run(world):
     world.referee.instances.clear()
 
 
-# Nodes
+# Operators
 
 
 def close(world):
@@ -109,7 +112,7 @@ def close(world):
 def reopen(world):
     for number, name in _nodes(world, Machine.UP):
         node = world.node(number)
-        if node.scheduling_eligibility != "eligible" and not node.drain:
+        if node.scheduling_eligibility != "eligible" and not (node.drain or node.holds):
             yield (
                 f"{name} is made eligible",
                 methodcaller("set_eligibility", number, "eligible"),
@@ -118,13 +121,60 @@ def reopen(world):
 
 def drain(world):
     for number, name in _busy_nodes(world):
-        if not world.node(number).drain:
-            yield f"{name} is drained", methodcaller("drain", number, 1800)
+        if not world.is_drained_by_operator(number):
+            yield f"{name} is drained", methodcaller("drain", number, DRAIN_S)
 
 
 def force_drain(world):
     for number, name in _busy_nodes(world):
         yield f"{name} is drained by force", methodcaller("drain", number, -1)
+        if world.scene.has_system_job:
+            yield (
+                f"{name} is drained by force except for its system job",
+                methodcaller("drain", number, -1, ignore_system_jobs=True),
+            )
+
+
+def cancel_drain(world):
+    for number, name in _nodes(world):
+        node = world.node(number)
+        if node.drain:
+            yield (
+                f"the drain of {name} is cancelled",
+                methodcaller("stop_drain", number, mark_eligible=not node.holds),
+            )
+
+
+def hold(world):
+    """Place an operator's hold with a drain. A hold without one is much like `close`."""
+    strategy = DrainStrategy(deadline=DRAIN_S * SECOND_NS)
+    for number, name in _busy_nodes(world):
+        if not hold_of(world.node(number), OPERATOR):
+            fields = {"key": world.key(number), "owner": OPERATOR, "drain": strategy}
+            yield f"{name} is held and drained", methodcaller("do", SetHold, **fields)
+
+
+def release(world):
+    for number, name in _nodes(world):
+        if hold_of(world.node(number), OPERATOR):
+            yield (
+                f"the hold of {name} is released",
+                methodcaller("ask", ReleaseHold, key=world.key(number), owner=OPERATOR),
+            )
+
+
+def purge(world):
+    for number, name in _busy_nodes(world):
+        if not hold_of(world.node(number), OPERATOR):
+            yield f"{name} is purged", partial(_purge, number)
+
+
+def _purge(number, world):
+    world.switch_off(number, Machine.PURGED, Task.KILLED)
+    world.purge(number)
+
+
+# The network
 
 
 def silence(world):
@@ -142,9 +192,24 @@ def long_silence(world):
 
 
 def _fall_silent(number, seconds, world):
-    world.machines[number] = Machine.SILENT
-    world.silent_since_ns[number] = world.now_ns
+    world.go_unheard(number, Machine.SILENT)
     world.lose(number).pass_time(seconds)
+
+
+def doubt(world):
+    for number, name in _busy_nodes(world, Machine.UP):
+        yield f"{name} falls silent in a doubt", partial(_cut_off, number)
+
+
+def _cut_off(number, world):
+    world.go_unheard(number, Machine.SILENT)
+    world.cut(number)
+
+
+def give_up(world):
+    for number, name in _nodes(world, Machine.SILENT):
+        if world.node(number).doubted_until:
+            yield f"{name} is given up", methodcaller("end_doubt", number)
 
 
 def back(world):
@@ -157,39 +222,83 @@ def _return(number, world):
     world.set_status(number, NodeStatus.READY).hear(number)
 
 
-def purge(world):
-    for number, name in _busy_nodes(world):
-        yield f"{name} is purged", partial(_purge, number)
+def back_with_report(world):
+    """Return and report in one event, so that both can come between a plan and its commit."""
+    for number, name in _nodes(world, Machine.SILENT):
+        yield f"{name} returns and reports", partial(_report, number, None)
+        if number in map(home, world.running()):
+            for task in (Task.FINISHED, Task.FAILED):
+                text = f"{name} returns and reports a task as {task.name.lower()}"
+                yield text, partial(_report, number, task)
 
 
-def _purge(number, world):
-    _switch_off(world, number, Machine.PURGED, Task.KILLED)
-    world.purge(number)
+def _report(number, task, world):
+    running = [one for one in world.running() if home(one) == number]
+    if task is not None:
+        world.tasks[running[0].id] = task
+    _return(number, world)
+    for one in world.on(number):
+        world.tell(one)
 
 
-def reboot(world):
+# Shutdowns
+
+
+def shut_down(world):
     for number, name in _busy_nodes(world, Machine.UP):
         yield f"{name} shuts down", partial(_shut_down, number)
+
+
+def _shut_down(number, world):
+    _announce(number, None, REBOOT_WAIT_NS, world)
+    world.go_down(number)
+
+
+def shut_down_draining(world):
+    """Begin a shutdown with `-drain-on-shutdown`. The node goes down once nothing more moves."""
+    for number, name in _busy_nodes(world, Machine.UP):
+        yield (
+            f"{name} drains itself and shuts down",
+            partial(_announce, number, SHUTDOWN_DRAIN, REBOOT_WAIT_NS),
+        )
+
+
+def shut_down_for_good(world):
+    for number, name in _busy_nodes(world, Machine.UP):
+        yield (
+            f"{name} drains itself and shuts down for good",
+            partial(_announce, number, SHUTDOWN_DRAIN, 0),
+        )
+
+
+def _announce(number, strategy, wait_ns, world):
+    world.machines[number] = Machine.STOPPING if wait_ns else Machine.LEAVING
+    key = world.key(number)
+    world.do(SetHold, key=key, owner=SHUTDOWN, drain=strategy, wait_ns=wait_ns)
+
+
+def boot(world):
     for number, name in _nodes(world, Machine.SHUT_DOWN):
         yield f"{name} boots", partial(_boot, number)
 
 
-def _shut_down(number, world):
-    world.do(SetHold, key=world.key(number), owner=SHUTDOWN, wait_ns=REBOOT_WAIT_NS)
-    _switch_off(world, number, Machine.SHUT_DOWN, Task.AWAITS_BOOT)
-    world.set_status(number, NodeStatus.DOWN)
-
-
 def _boot(number, world):
+    """Boot, and start the tasks that the servers want: an agent waits for no scheduler."""
     world.machines[number] = Machine.UP
     world.set_status(number, NodeStatus.INITIALIZING)
     world.ask(ReleaseHold, key=world.key(number), owner=SHUTDOWN)
-    world.set_status(number, NodeStatus.READY)
+    world.set_status(number, NodeStatus.READY).obey()
 
 
-def _switch_off(world, number, machine, task):
-    world.machines[number] = machine
-    world.tasks |= {one.id: task for one in world.running() if home(one) == number}
+def reboot(world):
+    """Shut down and boot in one event, so that the scheduler can be late for both."""
+    for number, name in _busy_nodes(world, Machine.UP):
+        yield f"{name} reboots", partial(_reboot, number)
+
+
+def _reboot(number, world):
+    _shut_down(number, world)
+    _boot(number, world)
 
 
 def _nodes(world, wanted=None):
@@ -200,7 +309,7 @@ def _nodes(world, wanted=None):
 
 def _busy_nodes(world, wanted=None):
     """Return the nodes that have work: losing an empty node is much like making it ineligible."""
-    busy = set(map(home, world.live() + world.running()))
+    busy = set(map(home, world.live() + world.running() + world.lending()))
     return [(number, name) for number, name in _nodes(world, wanted) if number in busy]
 
 
@@ -208,12 +317,12 @@ def _busy_nodes(world, wanted=None):
 
 
 def end(world):
-    for one in world.running():
+    for one in _chosen(world, world.running()):
         yield f"{label(one)} finishes", partial(_end_task, one.id, Task.FINISHED)
 
 
 def fail(world):
-    for one in world.running():
+    for one in _chosen(world, world.running()):
         yield f"{label(one)} fails", partial(_end_task, one.id, Task.FAILED)
 
 
@@ -222,16 +331,38 @@ def _end_task(id_, task, world):
     world.tell(world.state.allocations[id_])
 
 
+def fail_copy(world):
+    for one in _chosen(world, world.copying()):
+        yield f"the copy for {label(one)} fails", methodcaller("fail_copy", one.id)
+
+
 def alloc_stop(world):
-    for one in world.running():
-        if not one.is_terminal:
-            yield (
-                f"{label(one)} gets an alloc stop",
-                methodcaller("do", MarkAllocations, ids=(one.id,)),
-            )
+    """Stop work that runs, copies its disk, or waits for a boot."""
+    begun = [x for x in world.live() if x.id in world.tasks or x.id in world.copies]
+    for one in _chosen(world, begun):
+        yield f"{label(one)} gets an alloc stop", partial(_alloc_stop, one.id)
+
+
+def _alloc_stop(id_, world):
+    world.referee.sent_away |= {id_}
+    world.do(MarkAllocations, ids=(id_,))
+
+
+def _chosen(world, allocations):
+    """Return the allocations; without scaling, only the first of those on a node that are alike."""
+    if world.scene.has_job_events:
+        return allocations
+    alike = {(home(x), x.client_status, x.is_migrating): x for x in allocations[::-1]}
+    return list(alike.values())[::-1]
 
 
 # Time
+
+
+def timer(world):
+    """Pass the time until the leader has something to do, so that an event can race with that."""
+    if due_ns := world.next_timer_ns():
+        yield "the next timer runs out", methodcaller("pass_until", due_ns)
 
 
 def minute(_):
@@ -247,5 +378,31 @@ def hour(_):
     yield "an hour passes", methodcaller("pass_time", 3600)
 
 
+JOB_EVENTS = (
+    scale,
+    update,
+    scale_and_update,
+    update_in_place,
+    promote,
+    stop_and_run,
+    purge_and_run,
+)
+TROUBLES = (
+    close,
+    drain,
+    force_drain,
+    hold,
+    purge,
+    silence,
+    doubt,
+    shut_down,
+    shut_down_draining,
+    shut_down_for_good,
+    reboot,
+)
+ENDINGS = (reopen, cancel_drain, release, give_up, back, back_with_report, boot)
+"""The kinds of events that are possible only after one of the `TROUBLES`."""
+NODE_EVENTS = (*TROUBLES, *ENDINGS)
+TASK_EVENTS = (end, fail, fail_copy, alloc_stop)
 TAKING_TIME = (long_silence, minute, hour)
-"""The kinds of events that take time, and so cannot happen between a plan and its commit."""
+"""The kinds of events during which the leader comes to rest, and which are in no race."""

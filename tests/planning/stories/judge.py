@@ -4,18 +4,30 @@ The judge reads the records that the API shows, and what the agents really run. 
 rule of `planning/` or `fsm/`: a wrong rule would then judge itself.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import pairwise
 
 from nodestate.model.allocation import StopReason
-from nodestate.model.command import EvaluateJob
+from nodestate.model.command import CompleteDrains, EvaluateJob
+from nodestate.model.event import NodeDrainUpdated
+from tests.planning.clusters import JOB
 from tests.planning.rolling import home
-from tests.planning.stories.world import Task, is_canary, label, revision_of
+from tests.planning.stories.world import (
+    DISK_SILENCE_NS,
+    NODE_NAMES,
+    SYSTEM_JOB,
+    Machine,
+    Task,
+    is_canary,
+    label,
+    revision_of,
+)
 from tests.planning.works import SECOND_NS
 
 RETURN_WAIT_S = 30
 """How long a node that has just returned is not given the allocations of other silent nodes."""
+GAP_S = 135
 
 
 class Promise(StrEnum):
@@ -29,6 +41,11 @@ class Promise(StrEnum):
     AT_REST = "planning again at rest changes nothing"
     PURGED = "a purged job's work ends"
     CANARY = "a promoted canary stays"
+    SENT_AWAY = "work that was sent away stays away"
+    WHOLE_DISK = "a replacement starts on the whole disk"
+    HANDED_OVER = "no node goes with a disk that is still needed"
+    DRAINED = "a drain waits for nothing that is not needed"
+    SYSTEM = "a system job runs once on each open node"
     DEPLOYED = "a deployment succeeds if all is healthy"
 
 
@@ -48,14 +65,63 @@ class Referee:
     scaled_away: frozenset[int] = frozenset()
     canary_ids: tuple[str, ...] = ()
     """The canaries that ran on a node that the servers heard, when the world last came to rest."""
+    sent_away: frozenset[str] = frozenset()
+    """The allocations that an `alloc stop` or an operator's drain has told to leave."""
 
     def fork(self):
-        return Referee(self.instances.copy(), self.scaled_away, self.canary_ids)
+        return replace(self, instances=self.instances.copy())
+
+    def see_entry(self, world, command, events):
+        if world.state.draining_keys:
+            self.sent_away |= {
+                one.id
+                for one in world.state.allocations.values()
+                if one.is_migrating
+                and not one.is_terminal
+                and world.is_drained_by_operator(home(one))
+            }
+        if isinstance(command, CompleteDrains):
+            for node in (x.node for x in events if isinstance(x, NodeDrainUpdated)):
+                number = int(node.name.removeprefix("node-"))
+                is_awaited = any(hold.wait for hold in node.holds or ())
+                if not (is_awaited or node.events[-1].details):  # the deadline's note
+                    self._check_handed_over(world, number, "'s drain is complete")
+
+    def see_shutdown(self, world, number):
+        """Check that a machine which goes for good has handed over what another can take."""
+        is_cancelled = world.node(number).last_drain.status == "canceled"
+        if world.machines[number] is not Machine.LEAVING or is_cancelled:
+            return
+        if _has_receiver(world, number):
+            self._check_handed_over(world, number, " shuts down for good")
+
+    def _check_handed_over(self, world, number, what):
+        for old in self.needed_disks(world, number):
+            raise BrokenPromiseError(
+                Promise.HANDED_OVER,
+                f"{NODE_NAMES[number]}{what}, but {label(old)} has the data",
+            )
+
+    def needed_disks(self, world, number):
+        """Return the allocations on a node whose `migrate` disk no other node has yet."""
+        has_other_node = len(world.state.nodes) > 1
+        if not (world.scene.migrates and has_other_node) or world.job.stop:
+            return []
+        wanted = _numbers(world.live())
+        excused = _excused_numbers(world) if world.scene.is_batch else ()
+        needed = []
+        for index in self.instances.keys() - set(excused):
+            disks = self._disks(world, index)
+            latest = [one for one in disks if not one.is_terminal] or disks[-1:]
+            is_wanted = index in wanted or len(wanted) < world.count
+            if is_wanted and all(home(one) == number for one in latest):
+                needed += latest
+        return needed
 
     def see_plan(self, world, plan, *, is_stale):
         for placement in plan.placements:
             new = world.state.allocations.get(placement.id)
-            if new is None or is_canary(new):
+            if new is None or is_canary(new) or new.job_key != JOB:
                 continue
             # A plan cannot know of an event that came after it.
             count = (
@@ -68,6 +134,24 @@ class Referee:
             if world.scene.is_sticky and not is_stale:
                 self._check_disk(world, new)
                 self._check_displaced_disks(world, new)
+            if world.scene.migrates and not is_stale:
+                self._check_receiver(world, new)
+
+    def _check_receiver(self, world, new):
+        """Check that a replacement goes where its disk can follow.
+
+        It need not if no such node has room, unless a drain of the disk's node holds it back.
+        """
+        for old in self._disks(world, new.index)[-1:]:
+            number = home(old)
+            if number == home(new) or world.can_copy(number, home(new)):
+                continue
+            is_bound = _has_receiver(world, number) or _is_held_back(world, old)
+            if is_bound and world.is_heard(old):
+                raise BrokenPromiseError(
+                    Promise.WHOLE_DISK,
+                    f"{label(new)} is placed, and cannot get the data of {label(old)}",
+                )
 
     def _disks(self, world, number):
         """Return the allocations with an instance's data; none if its batch work has finished."""
@@ -91,11 +175,7 @@ class Referee:
         # After a disconnect an instance may have two copies, and either may be the one that goes
         # on.
         for old in [previous] if previous in disks else disks:
-            # A new version of a batch job runs work that had ended again, with an empty disk.
-            is_rerun = world.scene.is_batch and old.job_version < new.job_version
-            if is_rerun and world.tasks[old.id] is Task.FAILED:
-                continue
-            if _was_scaled_away_and_back(world, old):
+            if _is_left_behind(world, old, new):
                 continue
             if home(old) == home(new) and old is not previous:
                 raise BrokenPromiseError(
@@ -129,12 +209,21 @@ class Referee:
                         f"{label(new)} is placed instead of {label(old)}, which has data",
                     )
 
-    def see_start(self, world, new):
+    def see_start(self, world, new, source):
+        """Judge the start of a task; `source` is the allocation whose `migrate` disk it has got."""
+        is_restart = new.id in world.tasks
+        if is_restart and new.id in self.sent_away:
+            raise BrokenPromiseError(Promise.SENT_AWAY, f"{label(new)} starts again")
+        if new.job_key != JOB:
+            return
+        if world.scene.migrates and not is_restart:
+            self._check_copy(world, new, source)
         for old in world.allocations():
-            if old.name != new.name or is_canary(new) or is_canary(old):
+            # What a restart runs beside was judged at the first start.
+            if is_restart or old.name != new.name or is_canary(new) or is_canary(old):
                 continue
             task = world.tasks.get(old.id)
-            if task is Task.RUNS and not _may_overlap(world, old):
+            if task is Task.RUNS and not _may_overlap(world, old, new):
                 raise BrokenPromiseError(
                     Promise.ONCE, f"{label(new)} starts while {label(old)} runs"
                 )
@@ -145,10 +234,37 @@ class Referee:
                     Promise.STAYS_FINISHED,
                     f"{label(new)} starts, but {label(old)} has finished",
                 )
-        if not is_canary(new):
-            self.instances[new.index] = (*self.instances.get(new.index, ()), new.id)
+        if not is_canary(new) and new.job_create_index == world.job.create_index:
+            ids = self.instances.get(new.index, ())
+            others = (id_ for id_ in ids if source is None or id_ != source.id)
+            self.instances[new.index] = (*others, new.id)
+
+    def _check_copy(self, world, new, source):
+        disks = self._disks(world, new.index)
+        if source in disks:
+            return
+        for old in disks[-1:]:
+            number = home(old)
+            can_come = (
+                world.machines[number] is not Machine.PURGED
+                and world.unheard_ns(number) < DISK_SILENCE_NS
+                and world.can_copy(number, home(new))
+            )
+            if can_come and not _is_left_behind(world, old, new):
+                raise BrokenPromiseError(
+                    Promise.WHOLE_DISK,
+                    f"{label(new)} starts without the data of {label(old)}",
+                )
 
     def see_rest(self, world):
+        self.sent_away = frozenset(
+            id_
+            for id_ in self.sent_away
+            if not world.state.allocations[id_].is_terminal
+        )
+        for one in map(world.state.allocations.get, self.sent_away):
+            if world.is_heard(one):
+                raise BrokenPromiseError(Promise.SENT_AWAY, f"{label(one)} stays")
         self._check_promotion(world)
         self.canary_ids = tuple(one.id for one in _serving(world) if is_canary(one))
         started = [
@@ -183,12 +299,31 @@ class Referee:
                 raise BrokenPromiseError(Promise.CANARY, f"{label(one)} is stopped")
 
 
+def _is_left_behind(world, old, new):
+    """Say whether `new` begins its instance afresh, without the disk of `old`."""
+    # A new version of a batch job runs work that had ended again, with an empty disk.
+    is_rerun = world.scene.is_batch and old.job_version < new.job_version
+    if is_rerun and world.tasks[old.id] is Task.FAILED:
+        return True
+    was_stopped = old.desired_description == StopReason.NOT_NEEDED and any(
+        one.stop and one.version > old.job_version
+        for one in world.state.versions_of(JOB)
+    )
+    return was_stopped or _was_scaled_away_and_back(world, old)
+
+
+def _is_held_back(world, old):
+    """Say whether a drain keeps the allocation's work from starting without its disk."""
+    drain = world.node(home(old)).drain_strategy if world.is_heard(old) else None
+    return bool(drain) and world.now_ns < drain.force_deadline.ns
+
+
 def _was_scaled_away_and_back(world, old):
     """Say whether a scale-down stopped the allocation, and the count has risen since.
 
     After such a scale-up, its instance is a new one.
     """
-    versions = sorted(world.state.job_versions.values(), key=lambda one: one.version)
+    versions = world.state.versions_of(JOB)[::-1]
     return old.desired_description == StopReason.NOT_NEEDED and any(
         after.version > old.job_version
         and after.job_modify_index < old.alloc_modify_index
@@ -197,25 +332,30 @@ def _was_scaled_away_and_back(world, old):
     )
 
 
-def _may_overlap(world, old):
+def _may_overlap(world, old, new):
     """Say whether a replacement may start while the allocation `old` still runs.
 
     Nothing waits for a silent node, and a stateless service waits for no lost allocation. But with
-    `stop_on_client_after`, every replacement waits.
+    `stop_on_client_after`, every replacement waits. An original that has returned runs beside its
+    replacement until the scheduler stops one of them. But no plan may replace it after its return.
     """
     if world.scene.stops_when_cut_off:
         return False
     if not world.is_heard(old) or old.client_status == "unknown":
         return True
-    return old.client_status == "lost" and not (
-        world.scene.is_batch or world.scene.is_sticky
-    )
+    is_stateless = not (world.scene.is_batch or world.scene.is_sticky)
+    has_returned = old.is_reconnected or old.was_stopped_for(StopReason.RECONNECTED)
+    if has_returned and (is_stateless or world.scene.may_disconnect):
+        return new.previous_allocation != old.id or new.create_index < old.modify_index
+    return old.client_status == "lost" and is_stateless
 
 
 def check_rest(world):
     """Judge a world at rest, and also the future of a copy in which nothing more goes wrong."""
     _check_purged_work(world)
     _check_surplus(world)
+    _check_system_job(world)
+    _check_drains(world)
     future = world.fork()
     future.ask(EvaluateJob)
     before, after = _orders(world), _orders(future.settle())
@@ -265,6 +405,27 @@ def _check_purged_work(world):
             raise BrokenPromiseError(Promise.PURGED, f"{label(one)} is still wanted")
 
 
+def _check_system_job(world):
+    homes = [home(one) for one in world.running(SYSTEM_JOB)]
+    for number, name in enumerate(NODE_NAMES[: len(world.machines)]):
+        count = homes.count(number)
+        if world.scene.has_system_job and _is_open(world, number) and count != 1:
+            raise BrokenPromiseError(Promise.SYSTEM, f"it runs {count} times on {name}")
+
+
+def _check_drains(world):
+    for number, name in enumerate(NODE_NAMES[: len(world.machines)]):
+        node = world.node(number)
+        is_empty = all(one.is_client_terminal for one in world.on(number))
+        if (
+            node
+            and node.drain
+            and is_empty
+            and not world.referee.needed_disks(world, number)
+        ):
+            raise BrokenPromiseError(Promise.DRAINED, f"{name} is still draining")
+
+
 def _check_surplus(world):
     serving = [one for one in _serving(world) if not is_canary(one)]
     seen = f"there run {', '.join(map(label, serving))}"
@@ -275,12 +436,13 @@ def _check_surplus(world):
 
 
 def _check_count(world):
-    """Check that a service reaches its count, at the latest after two more minutes.
+    """Check that a service reaches its count, at the latest after `GAP_S`.
 
-    Reschedule delays, and nodes that have just returned, excuse a gap for that long.
+    Reschedule delays, nodes that have just returned, and the wait for a silent node's disk excuse a
+    gap for that long.
     """
     if _lacks_instances(world) and _lacks_instances(
-        later := world.fork().pass_time(120).rest()
+        later := world.fork().pass_time(GAP_S).rest()
     ):
         serving = ", ".join(map(label, _serving(later))) or "nothing"
         raise BrokenPromiseError(
@@ -333,7 +495,15 @@ def _excused_numbers(world):
         )
         # Without attempts, batch work that is moved at a moment without room does not run again.
         is_moved_work = scene.is_batch and one.is_migrating and not one.next_allocation
-        if awaits_boot or ((needs_attempt or is_moved_work) and not has_attempt):
+        is_given_up = (needs_attempt or is_moved_work) and not has_attempt
+        # In a doubt, only stateless services are replaced.
+        node = world.node(home(one))
+        is_doubted = bool(node and node.doubted_until) and not one.is_client_terminal
+        awaits_return = is_doubted and (scene.is_batch or scene.is_sticky)
+        # The room may be on a node that cannot receive the disk.
+        is_mixed = scene.nomads_node is not None
+        awaits_receiver = is_mixed and is_instance and _is_held_back(world, one)
+        if awaits_boot or is_given_up or awaits_return or awaits_receiver:
             excused.append(one)
     return _numbers(excused)
 
@@ -342,9 +512,11 @@ def _awaits_boot(world, one):
     """Say whether the allocation waits for its node, which has shut down, to boot again.
 
     Sticky work waits until the node's hold ends or a drain moves it. Failed batch work does not
-    wait.
+    wait, and neither does work that was lost in an earlier silence.
     """
     if world.scene.is_batch and one.client_status == "failed":
+        return False
+    if one.desired_description == StopReason.NODE_DOWN:
         return False
     node = world.node(home(one))
     is_awaited = node is not None and any(hold.wait for hold in node.holds or ())
@@ -379,7 +551,7 @@ def _check_work_gets_finished(world):
         owed = set(range(world.count)) - finished - _excused_numbers(world)
         if not owed:
             return
-        if not _serving(world.rest()) and not _serving(world.pass_time(120).rest()):
+        if not _serving(world.rest()) and not _serving(world.pass_time(GAP_S).rest()):
             break
     if _has_any_room(world):
         raise BrokenPromiseError(
@@ -403,14 +575,20 @@ def _has_any_room(world):
     return any(_has_room(world, number) for number in range(len(world.machines)))
 
 
-def _has_room(world, number):
+def _has_receiver(world, number):
+    others = range(len(world.machines))
+    return any(world.can_copy(number, x) and _has_room(world, x) for x in others)
+
+
+def _is_open(world, number):
     node = world.node(number)
-    if node is None or (node.status, node.scheduling_eligibility) != (
-        "ready",
-        "eligible",
-    ):
-        return False
-    return (
-        sum(not one.is_client_terminal for one in world.on(number))
-        < world.scene.rooms[number]
+    return node is not None and (
+        (node.status, node.scheduling_eligibility) == ("ready", "eligible")
     )
+
+
+def _has_room(world, number):
+    work = [
+        x for x in world.on(number) if x.job_key == JOB and not x.is_client_terminal
+    ]
+    return _is_open(world, number) and len(work) < world.scene.rooms[number]

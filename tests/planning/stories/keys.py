@@ -7,14 +7,15 @@ raises no false alarm.
 
 from bisect import bisect
 
-from tests.planning.stories.world import is_canary, revision_of
+from tests.planning.clusters import JOB
+from tests.planning.stories.world import DISK_SILENCE_NS, is_canary, revision_of
 from tests.planning.works import SECOND_NS
 
 
 def key_of(world):
     state = world.state
-    allocations = world.allocations()
-    jobs = sorted(state.job_versions.values(), key=lambda one: one.version)
+    allocations = world.all_allocations()
+    jobs = state.versions_of(JOB)[::-1]
     deployments = sorted(state.deployments.values(), key=lambda one: one.create_index)
     places = {one.id: place for place, one in enumerate(allocations + deployments)}
     job_indexes = [one.job_modify_index for one in jobs]
@@ -35,7 +36,7 @@ def key_of(world):
         tuple(_of_allocation(world, one, places, job_indexes) for one in allocations),
         tuple(_of_deployment(world, one) for one in deployments),
         frozenset(
-            (x.status, _seconds(world, x.wait_until.ns))
+            (x.job_id, x.status, _seconds(world, x.wait_until.ns))
             for x in state.evaluations.values()
             if not x.is_terminal
         ),
@@ -43,6 +44,8 @@ def key_of(world):
             (number, places[id_]) for number in instances for id_ in instances[number]
         ),
         world.referee.scaled_away,
+        frozenset(map(places.get, world.referee.sent_away)),
+        frozenset((places[id_], _seconds(world, x)) for id_, x in world.copies.items()),
     )
 
 
@@ -61,13 +64,20 @@ def _of_node(world, number, places):
         return None
     silence = world.state.silences.get(world.key(number))
     kept = silence.job_versions if silence else {}
+    scene = world.scene
     return (
         world.machines[number],
-        _seconds(world, world.now_ns - world.silence_ns(number)),
+        min(world.unheard_ns(number), DISK_SILENCE_NS) // SECOND_NS
+        if scene.stops_when_cut_off or scene.migrates
+        else 0,
         node.status,
         node.scheduling_eligibility,
         node.drain_strategy and _seconds(world, node.drain_strategy.force_deadline.ns),
-        tuple((one.owner, _seconds(world, one.until.ns)) for one in node.holds or ()),
+        tuple(
+            (one.owner, _seconds(world, one.until.ns), one.wait, bool(one.drain))
+            for one in node.holds or ()
+        ),
+        node.doubted_until and _seconds(world, node.doubted_until.ns),
         _seconds(world, silence.returned_ns if silence else 0),
         frozenset((places[id_], version) for id_, version in kept.items()),
         bool(kept) and silence.last_drain == node.last_drain,

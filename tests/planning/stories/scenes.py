@@ -3,16 +3,24 @@
 A scene is a tiny cluster with a job, the possible events, and a limit on a story's length.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import product
 
 from tests.planning.stories.events import (
+    JOB_EVENTS,
+    NODE_EVENTS,
+    TASK_EVENTS,
     alloc_stop,
     back,
+    boot,
+    cancel_drain,
     close,
     drain,
     end,
     fail,
+    fail_copy,
     force_drain,
     hour,
     long_silence,
@@ -20,12 +28,14 @@ from tests.planning.stories.events import (
     promote,
     purge,
     purge_and_run,
-    reboot,
     reopen,
     scale,
     scale_and_update,
+    shut_down,
+    shut_down_for_good,
     silence,
     stop_and_run,
+    timer,
     update,
     update_in_place,
 )
@@ -38,8 +48,10 @@ class Scene:
     depth: int
     """The maximum number of events in a story.
 
-    The test run for a release plays one more event, and takes five times as long.
+    The test run for a release plays one more event, and takes 5 to 20 times as long.
     """
+    depth_max: float = math.inf
+    """A limit on the depth for a release, in a scene where one more event would take too long."""
     rooms: tuple[int, ...] = (1, 1, 1)
     """How many allocations each of the nodes A, B and C has room for."""
     count: int = 2
@@ -47,6 +59,10 @@ class Scene:
     """The counts that the job can be scaled to."""
     is_batch: bool = False
     is_sticky: bool = False
+    migrates: bool = False
+    nomads_node: int | None = None
+    """The node, if any, whose agent is Nomad's, and so exchanges no disk with the others."""
+    has_system_job: bool = False
     has_canary: bool = False
     has_attempts: bool = True
     may_disconnect: bool = False
@@ -54,24 +70,110 @@ class Scene:
     """Whether the group has `stop_on_client_after`."""
     has_races: bool = False
 
+    @property
+    def has_job_events(self):
+        return any(kind in JOB_EVENTS for kind in self.events)
 
-_SCENES = (
+
+GROUPS = {
+    "service": {},
+    "sticky": {"is_sticky": True},
+    "migrate": {"is_sticky": True, "migrates": True},
+    "batch": {"is_batch": True},
+}
+SILENCES = {
+    "plain": {},
+    "disconnects": {"may_disconnect": True},
+    "cut-off": {"stops_when_cut_off": True},
+}
+
+
+DEEP = {"service-plain", "migrate-plain", "batch-disconnects", "sticky-cut-off"}
+"""The scenes of nodes that every test run plays in full: one for each group, with each silence."""
+
+
+def _of_nodes(name, **fields):
+    """Return a scene in which all events of nodes and tasks meet in races."""
+    return Scene(
+        f"nodes-{name}",
+        (*NODE_EVENTS, *TASK_EVENTS, timer),
+        depth=3 if name in DEEP else 2,
+        depth_max=3,
+        has_races=True,
+        **({"rooms": (2, 1)} | fields),
+    )
+
+
+_OF_NODES = (
+    *(
+        _of_nodes(f"{group}-{silence}", **GROUPS[group], **SILENCES[silence])
+        for group, silence in product(GROUPS, SILENCES)
+    ),
+    _of_nodes("service-system", has_system_job=True),
+    _of_nodes("batch-once", is_batch=True, has_attempts=False),
+    _of_nodes("batch-migrate", is_batch=True, **GROUPS["migrate"]),
+    _of_nodes(
+        "migrate-mixed", rooms=(1, 1, 1), count=1, nomads_node=1, **GROUPS["migrate"]
+    ),
+)
+
+
+def _of_jobs(name, **fields):
+    """Return a scene in which each change of the job races with each other event."""
+    events = (*JOB_EVENTS, *NODE_EVENTS, *TASK_EVENTS, timer)
+    return Scene(f"jobs-{name}", events, depth=2, depth_max=2, has_races=True, **fields)
+
+
+_OF_JOBS = (
+    *(_of_jobs(name, **fields) for name, fields in GROUPS.items()),
+    _of_jobs("canary", has_canary=True),
+)
+_DEEPER = (
     Scene(
-        "service",
-        (scale, update, drain, silence, back, purge, end, fail, minute),
-        depth=2,
+        "migrate-moves",
+        (
+            drain,
+            force_drain,
+            cancel_drain,
+            close,
+            reopen,
+            fail_copy,
+            alloc_stop,
+            purge,
+            timer,
+        ),
+        depth=4,
+        count=1,
+        **GROUPS["migrate"],
+    ),
+    Scene(
+        "migrate-changes",
+        (
+            scale,
+            update,
+            stop_and_run,
+            purge_and_run,
+            drain,
+            fail_copy,
+            shut_down_for_good,
+            timer,
+        ),
+        depth=3,
+        **GROUPS["migrate"],
+    ),
+    Scene(
+        "canary-shutdowns",
+        (update, promote, alloc_stop, force_drain, shut_down, boot),
+        depth=3,
+        rooms=(1, 1, 2),
+        has_canary=True,
+        has_races=True,
     ),
     Scene(
         "service-no-attempts",
         (scale, update, silence, back, fail),
         depth=3,
         has_attempts=False,
-    ),
-    Scene(
-        "service-races",
-        (scale, update, drain, silence, back, fail),
-        depth=2,
-        has_races=True,
     ),
     Scene(
         "service-disconnects",
@@ -135,13 +237,13 @@ _SCENES = (
     ),
     Scene(
         "sticky-shutdowns",
-        (scale, update, reboot, drain, fail, hour),
+        (scale, update, shut_down, boot, drain, fail, hour),
         depth=3,
         is_sticky=True,
     ),
     Scene(
         "service-shutdowns",
-        (scale, update, reboot, purge, hour),
+        (scale, update, shut_down, boot, purge, hour),
         depth=3,
         rooms=(1, 1),
     ),
@@ -162,13 +264,6 @@ _SCENES = (
         may_disconnect=True,
     ),
     Scene(
-        "canary-purges",
-        (purge_and_run, update, promote, drain, silence, back),
-        depth=2,
-        has_canary=True,
-        has_races=True,
-    ),
-    Scene(
         "batch",
         (scale, update, stop_and_run, force_drain, silence, back, end, fail, minute),
         depth=3,
@@ -184,14 +279,6 @@ _SCENES = (
         has_attempts=False,
     ),
     Scene(
-        "batch-races",
-        (scale, update, drain, silence, back, end),
-        depth=2,
-        rooms=(1, 2),
-        is_batch=True,
-        has_races=True,
-    ),
-    Scene(
         "batch-disconnects",
         (scale, long_silence, back, end, fail, hour),
         depth=3,
@@ -200,10 +287,11 @@ _SCENES = (
     ),
     Scene(
         "batch-shutdowns",
-        (scale, reboot, drain, end, fail, hour),
+        (scale, shut_down, boot, drain, end, fail, hour),
         depth=3,
         is_batch=True,
         is_sticky=True,
     ),
 )
-SCENES = {one.name: one for one in _SCENES}
+"""Scenes with few kinds of events, in which the search gets further than in the generated ones."""
+SCENES = {one.name: one for one in (*_OF_NODES, *_OF_JOBS, *_DEEPER)}

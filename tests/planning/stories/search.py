@@ -6,17 +6,20 @@ unless the next sentence begins with one of the `RACES`. A story ends at its fir
 
 import re
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
-from tests.planning.stories.events import TAKING_TIME
+from tests.planning.stories.events import ENDINGS, TAKING_TIME, timer
 from tests.planning.stories.judge import BrokenPromiseError, Referee, check_rest
 from tests.planning.stories.keys import key_of
 from tests.planning.stories.world import World
 
 BEFORE_PLAN = "before the plan, "
+AFTER_DRAINER = "after the drainer and before the plan, "
 BEFORE_COMMIT = "between the plan and its commit, "
-RACES = (BEFORE_PLAN, BEFORE_COMMIT)
+RACES = (BEFORE_PLAN, AFTER_DRAINER, BEFORE_COMMIT)
 STEP_NS = 1_000_000
 
 
@@ -48,7 +51,21 @@ def _kinds(story):
     return Counter(re.sub(r"\b[A-C0-9]\b", "", part) for part in parts)
 
 
-def search(scene, depth):
+class Step(NamedTuple):
+    """One event or one race, which is played in a copy of `world`."""
+
+    sentences: tuple[str, ...]
+    kinds: tuple[Callable, ...]
+    world: World
+    act: Callable[[World], object]
+
+    def play(self):
+        world = self.world.fork()
+        self.act(world)
+        return world.rest()
+
+
+def search(scene, depth, is_played=lambda _story, _step: True):
     """Yield the violations in all stories of up to `depth` events, the shortest first."""
     start = World(scene, Referee())
     check_rest(start)
@@ -56,9 +73,13 @@ def search(scene, depth):
     earlier, latest = [], [((), start)]
     for length in range(1, depth + 1):
         reached = []
-        for story, world, act in _continuations(earlier, latest):
+        for before, step in _continuations(earlier, latest):
+            story = before + step.sentences
+            if not is_played(story, step):
+                continue
             try:
-                key = key_of(_play(world, act))
+                world = step.play()
+                key = key_of(world)
                 if key in keys:
                     continue
                 keys.add(key)
@@ -91,9 +112,10 @@ def replay(scene, story):
     try:
         while left:
             is_race = len(left) > 1 and left[1].startswith(RACES)
-            steps = dict(_races(world) if is_race else _events(world))
             length = 2 if is_race else 1
-            check_rest(_play(world, steps[left[:length]]))
+            steps = _races(world, world.scene.events) if is_race else _events(world)
+            world = {one.sentences: one for one in steps}[left[:length]].play()
+            check_rest(world)
             left = left[length:]
     except BrokenPromiseError as error:
         promise, seen = error.args
@@ -102,52 +124,68 @@ def replay(scene, story):
 
 
 def _continuations(earlier, latest):
-    """Yield each next story, with a copy of its world and the function that plays its new part.
+    """Yield each story so far with each of its next steps.
 
-    A race is two events, so it continues the stories that are shorter by two.
+    A race is two events, so it continues the stories that are shorter by two. But a race of two
+    `ENDINGS` counts as one event: it needs two troubles before it, and no search would get there.
     """
-    for stories, steps_of in ((latest, _events), (earlier, _races)):
-        for story, world in stories:
-            for sentences, act in steps_of(world):
-                yield story + sentences, world.fork(), act
+    for story, world in latest:
+        endings = [kind for kind in world.scene.events if kind in ENDINGS]
+        for step in chain(_events(world), _races(world, endings)):
+            yield story, step
+    for story, world in earlier:
+        for step in _races(world, world.scene.events):
+            if not set(step.kinds) <= set(ENDINGS):
+                yield story, step
 
 
-def _play(world, act):
-    world.now_ns += STEP_NS
-    act(world)
-    return world.rest()
+def _events(world, kinds=None):
+    later = world.fork()
+    later.now_ns += STEP_NS
+    return [
+        Step((text,), (kind,), later, act)
+        for kind in (world.scene.events if kinds is None else kinds)
+        for text, act in kind(later)
+    ]
 
 
-def _events(world, left_out=()):
-    kinds = (kind for kind in world.scene.events if kind not in left_out)
-    return [((text,), act) for kind in kinds for text, act in kind(world)]
-
-
-def _races(world):
+def _races(world, kinds):
     if not world.scene.has_races:
         return
-    for sentences, first in _events(world, TAKING_TIME):
-        begun = world.fork()
-        _begin(first, begun)
-        if begun.pending():
-            for (text,), second in _events(begun, TAKING_TIME):
-                for race in RACES:
-                    yield (*sentences, race + text), partial(_race, race, first, second)
+    firsts = [kind for kind in kinds if kind not in TAKING_TIME]
+    seconds = [kind for kind in firsts if kind is not timer]
+    for first in _events(world, firsts):
+        for race, begun in _windows(first):
+            for kind in seconds:
+                for text, act in kind(begun):
+                    second = (
+                        partial(_before_commit, act) if race == BEFORE_COMMIT else act
+                    )
+                    sentences = (*first.sentences, race + text)
+                    yield Step(sentences, (*first.kinds, kind), begun, second)
 
 
-def _begin(act, world):
-    """Play an event up to its first pending evaluation.
+def _windows(first):
+    """Play an event, and yield each moment at which another can overtake the scheduler.
 
     A drain has nothing to plan until the drainer has taken its first step.
     """
-    act(world)
-    if not world.pending():
-        world.move()
+    begun = first.world.fork()
+    try:
+        first.act(begun)
+        if not begun.pending():
+            begun.move()
+        drained = begun.fork()
+        while drained.state.draining_keys and drained.move():
+            pass
+    except BrokenPromiseError:
+        return  # the event's own story reports that
+    yield BEFORE_PLAN, begun
+    if drained.index > begun.index:
+        yield AFTER_DRAINER, drained
+    if begun.pending():
+        yield BEFORE_COMMIT, begun
 
 
-def _race(race, first, second, world):
-    _begin(first, world)
-    if race == BEFORE_PLAN:
-        second(world)
-    else:
-        world.evaluate(world.pending()[0], before_commit=partial(second, world))
+def _before_commit(act, world):
+    world.evaluate(world.pending()[0], before_commit=partial(act, world))
