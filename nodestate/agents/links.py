@@ -320,11 +320,19 @@ class HttpLink:
         return sent.tokens
 
     async def previous_disk(
-        self, node: Identity, allocation_id: str, page: int
+        self, node: Identity, allocation_id: str, page: int, offset: int, limit: int
     ) -> DiskPage:
         return await self._agents.previous_disk(
-            node.node_id, node.secret_id, allocation_id, page
+            node.node_id,
+            node.secret_id,
+            allocation_id,
+            page,
+            offset=offset,
+            limit=limit,
         )
+
+    async def needed_disks(self, node: Identity) -> tuple[str, ...]:
+        return await self._agents.needed_disks(node.node_id, node.secret_id)
 
     async def read_as_task(
         self, token: str, path: str, parameters: Mapping[str, str], query: Query

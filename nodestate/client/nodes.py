@@ -35,6 +35,7 @@ from nodestate.wire.nodes import (
     DrainSpec,
     ExternalHeard,
     GivenUp,
+    NeededDisks,
     NodeRegistered,
     NodesRegistered,
     NodeStub,
@@ -774,16 +775,39 @@ class Agents(Part):
         return await self._calls.question(path, body, TaskTokens)
 
     async def previous_disk(
-        self, node_id: str, secret_id: str, allocation_id: str, page: int
+        self,
+        node_id: str,
+        secret_id: str,
+        allocation_id: str,
+        page: int,
+        *,
+        offset: int = 0,
+        limit: int = 0,
     ) -> DiskPage:
-        """Return a page of the disk that an allocation with `migrate` takes over."""
+        """Return a page of the disk that an allocation with `migrate` takes over.
+
+        With a `limit`, the answer may be a slice of at most that many bytes, from `offset` on.
+        """
+        body = {
+            "SecretID": secret_id,
+            "AllocID": allocation_id,
+            "Page": page,
+            "Offset": offset,
+            "Limit": limit,
+        }
         reply = await self._calls.change(
             path_of("node", node_id, "previous-disk"),
-            {"SecretID": secret_id, "AllocID": allocation_id, "Page": page},
+            body,
             headers={"Accept-Encoding": "identity"},
             repeat=Repeat.HARMLESS,
         )
         return reply.decoded(DiskPage)
+
+    async def needed_disks(self, node_id: str, secret_id: str) -> tuple[str, ...]:
+        """Return the ids of a node's allocations whose disks a replacement may still copy."""
+        path = path_of("node", node_id, "needed-disks")
+        answer = await self._calls.question(path, {"SecretID": secret_id}, NeededDisks)
+        return answer.alloc_ids
 
     async def shutdown(
         self,

@@ -572,6 +572,7 @@ class SyncAgents(_SyncPart):
     report = _blocking(Agents.report)
     connect = _blocking(Agents.connect)
     shutdown = _blocking(Agents.shutdown)
+    needed_disks = _blocking(Agents.needed_disks)
     previous_disk = _blocking(Agents.previous_disk)
     task_tokens = _blocking(Agents.task_tokens)
     read_as_task = _blocking(Agents.read_as_task)

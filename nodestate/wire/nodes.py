@@ -432,14 +432,37 @@ class DiskAsked(Record, frozen=True, kw_only=True):
     secret_id: str = ""
     alloc_id: str = ""
     page: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] = 0
+    offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] = 0
+    """With `Limit`: the byte of the page at which the answer begins."""
+    limit: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] = 0
+    """The most bytes to answer with; 0 for the whole page. An older server or agent ignores it."""
 
 
 class DiskPage(Record, frozen=True, kw_only=True):
-    """A page of a disk in base64, or else a `Fault`; with `MayPass`, it is worth asking again."""
+    """A page of a disk, or a slice of one, in base64; or else a `Fault`."""
 
     page: str = ""
     fault: str = ""
     may_pass: bool = False
+    """Whether it is worth asking again after a `Fault`."""
+    size: int = 0
+    """For a slice, the bytes of the whole page; otherwise 0."""
+    checksum: int = 0
+    """For a slice, the CRC-32 of the whole page."""
+    local_alloc_id: str = ""
+    """The allocation that has the disk, if that allocation is on the asking node."""
+
+
+class NeededDisksAsked(Record, frozen=True, kw_only=True):
+    """An agent's question which disks it must keep."""
+
+    secret_id: str = ""
+
+
+class NeededDisks(Record, frozen=True, kw_only=True):
+    """The allocations of a node whose disks a replacement may still have to copy."""
+
+    alloc_ids: tuple[str, ...] = ()
 
 
 class TaskTokensAsked(Record, frozen=True, kw_only=True):

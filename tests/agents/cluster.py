@@ -36,6 +36,7 @@ class FakeCluster:
         self.service_call_count = 0
         self.service_error = None
         self.found = None
+        self.needed_ids = None
         self.joined_as = None
         self.conditions = {}
         self.shutdowns = []
@@ -237,6 +238,12 @@ class FakeClient:
             raise ResponseError(404, "not found")
         found = FoundName(instances=self.cluster.found)
         return NamesFound(index=self.cluster.index, names=dict.fromkeys(names, found))
+
+    async def needed_disks(self, node_id, secret_id):
+        self._ask()
+        if self.cluster.needed_ids is None:
+            raise ResponseError(404, "not found")
+        return self.cluster.needed_ids
 
     async def purge(self, node_id):
         self._ask()

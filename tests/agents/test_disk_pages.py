@@ -1,5 +1,6 @@
 """Tests that a disk's pages make a whole copy or none, and reach nothing outside the disk."""
 
+import errno
 import os
 import stat
 
@@ -85,7 +86,6 @@ def test_a_copy_keeps_owners_but_no_setuid(old):
 
 
 def test_what_leads_out_of_the_disk_is_left_out_and_counted(old):
-    (old / "alloc/data/hard").hardlink_to(old / "web/secrets/file")
     os.mkfifo(old / "alloc/data/pipe")
     (old / "web/local").rename(old / "web/was")
     (old / "web/local").symlink_to("secrets")
@@ -93,7 +93,118 @@ def test_what_leads_out_of_the_disk_is_left_out_and_counted(old):
     new, writer = copy(old)
 
     assert sorted(described(new)) == ["alloc/data/file", "alloc/data/large"]
-    assert (writer.left_out_count, writer.first_left_out) == (3, "alloc/data/hard")
+    assert (writer.left_out_count, writer.first_left_out) == (2, "alloc/data/pipe")
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("other_name", "mode", "user", "is_copied"),
+    [
+        ("web/tmp/file", 0o644, 71, True),
+        ("web/tmp/file", 0o600, 70, True),
+        ("alloc/data/file", 0o600, 71, True),
+        ("web/tmp/file", 0o660, 71, False),
+    ],
+)
+def test_a_file_with_a_hard_link_is_copied_unless_it_may_be_somebody_elses_secret(
+    old, other_name, mode, user, is_copied
+):
+    os.chown(old / "web/local", 70, 70)
+    os.chown(old / other_name, user, user)
+    (old / other_name).chmod(mode)
+    (old / "web/local/hard").hardlink_to(old / other_name)
+
+    if is_copied:
+        assert "web/local/hard" in described(copy(old)[0])
+    else:
+        with pytest.raises(OSError, match="'web/local/hard': it has a hard link"):
+            copy(old)
+
+
+def test_a_folder_that_cannot_be_looked_up_is_not_taken_for_removed(old, monkeypatch):
+    def lstat(path, **options):
+        if str(path).endswith("web/local"):
+            raise PermissionError(errno.EACCES, "")
+        return os.stat(path, follow_symlinks=False, **options)  # noqa: PTH116  takes `dir_fd`
+
+    monkeypatch.setattr(os, "lstat", lstat)
+
+    with pytest.raises(OSError, match="'web/local': Permission denied"):
+        copy(old)
+
+
+@pytest.mark.parametrize("size", [1 << 20, 300_004])
+def test_a_sparse_file_costs_what_it_holds(old, size):
+    with (old / "web/local/sparse").open("wb") as file:
+        for offset in (100_000, 300_000):
+            file.seek(offset)
+            file.write(b"data")
+        file.truncate(size)
+    with (old / "web/local/void").open("wb") as file:
+        file.truncate(size)
+    if (old / "web/local/void").stat().st_blocks:
+        pytest.skip("needs a file system with holes")
+
+    new, writer = copy(old)
+
+    assert described(new).items() <= described(old).items()
+    assert {"web/local/sparse", "web/local/void"} <= described(new).keys()
+    assert writer.byte_count < 150_000
+
+
+def rewrite(path):
+    modified_ns = path.stat().st_mtime_ns
+    with path.open("r+b") as file:
+        file.write(os.urandom(10_000))
+    os.utime(path, ns=(0, modified_ns + 10**9))
+
+
+@pytest.mark.parametrize(
+    "change", [rewrite, lambda path: (path.parents[1] / "link").hardlink_to(path)]
+)
+def test_a_file_that_changes_in_mid_copy_is_sent_only_in_a_new_copy(old, change):
+    reader = DiskReader([old], TASKS)
+    reader.page(0)
+    change(old / "alloc/data/large")
+
+    for _ in range(2):
+        with pytest.raises(OSError, match="'alloc/data/large': the data has changed"):
+            reader.page(1)
+    writer = DiskWriter(old.with_name("new"), TASKS)
+    while not writer.write(reader.page(writer.page_count)):
+        pass
+    assert described(old.with_name("new")).items() <= described(old).items()
+
+
+def test_a_file_that_was_rewritten_while_the_sender_restarted_is_noticed(old):
+    writer = DiskWriter(old.with_name("new"), TASKS)
+    writer.write(DiskReader([old], TASKS).page(0))
+    rewrite(old / "alloc/data/large")
+
+    with pytest.raises(ValueError, match="has changed"):
+        writer.write(DiskReader([old], TASKS).page(1))
+
+
+def test_a_copy_that_failed_in_its_first_page_looks_at_the_files_again(old):
+    reader = DiskReader([old], TASKS)
+    reader.page(0)
+    rewrite(old / "alloc/data/large")
+
+    with pytest.raises(OSError, match="has changed"):
+        reader.page(0)
+    assert reader.page(0) == DiskReader([old], TASKS).page(0)
+
+
+def test_a_disk_has_ended_only_with_the_last_slice_of_its_last_page(old):
+    last = copy(old)[1].page_count - 1
+    reader = DiskReader([old], TASKS)
+
+    first = reader.slice(last, 0, 10)
+    assert not reader.has_ended
+    rest = reader.slice(last, 10, first.size - 10)
+
+    assert reader.has_ended
+    assert first.content + rest.content == reader.page(last)
 
 
 @pytest.mark.slow
@@ -105,6 +216,17 @@ def test_a_mount_is_left_out(old, mount):  # noqa: F811  the fixture
 
     assert [one.name for one in (new / "web/local").iterdir()] == ["file"]
     assert writer.first_left_out == "web/local/volume"
+
+
+@pytest.mark.slow
+def test_a_mounted_file_is_left_out(old, mount):  # noqa: F811  the fixture
+    os.truncate(old / "web/secrets/file", 1 << 20)
+    mount("--bind", old / "web/secrets/file", old / "web/local/file")
+
+    new, writer = copy(old)
+
+    assert not list((new / "web/local").iterdir())
+    assert (writer.left_out_count, writer.first_left_out) == (1, "web/local/file")
 
 
 def test_a_folder_is_found_in_a_successor_that_never_started(old):

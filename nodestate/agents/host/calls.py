@@ -186,7 +186,7 @@ class Calls:
                 return {"Info": await _read(asked, files.describe, asked.path)}
             case "FileSystem.DiskPage":
                 page = await self._collector.lend(
-                    asked.alloc_ids, asked.tasks, asked.page
+                    asked.alloc_ids, asked.tasks, asked.page, asked.offset, asked.limit
                 )
                 return dict(msgspec.to_builtins(page))
             case _:

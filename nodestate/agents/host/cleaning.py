@@ -17,6 +17,7 @@ from nodestate.agents.host.record_file import FOLDER
 from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.errors import RpcError
 from nodestate.model.allocation import RUN
+from nodestate.wire import disk_faults
 from nodestate.wire.nodes import DiskPage
 
 FINISHED_KEPT_MAX: Final = 50
@@ -149,6 +150,8 @@ class Collector:
             *await READERS.run(machine.store.names, FOLDER),
             *self._allocations,
         }
+        if len(found) > FINISHED_KEPT_MAX:
+            await self._lent.review(self._lendable())
         # Nothing counts as forgotten unless the node is ready. A removed node is sent no list of
         # allocations, and must report their ends if it joins again.
         is_ready = self._agent.is_ready
@@ -176,8 +179,7 @@ class Collector:
         A record holds its job's secrets, but still stays while the servers know the allocation.
         Without the record, finished batch work would run again after a snapshot restore.
         """
-        for id_ in self._lendable():
-            self._lent.shorten(id_)
+        await self._lent.review(self._lendable())
         for id_ in self._finished(set(await READERS.run(self._machine.folders.ids))):
             await self._remove(id_)
         await self.collect()
@@ -190,14 +192,14 @@ class Collector:
 
         if not await is_due():
             return
+        await self._lent.review(self._lendable())
         for id_ in self._finished(set(await READERS.run(folders.ids))):
             if await is_due() and await folders.is_worth_removing(id_):
                 await self._remove(id_, is_due)
 
     async def remove(self, id_: str) -> None:
         """Remove one finished allocation's directory on request; `RpcError` says why not."""
-        if id_ in self._lendable():
-            self._lent.shorten(id_)
+        await self._lent.review(self._lendable() & {id_})
         if not self._is_finished(id_):
             raise RpcError(
                 "No such allocation on client, or allocation not eligible for GC"
@@ -213,26 +215,37 @@ class Collector:
                 pass
 
     async def lend(
-        self, ids: tuple[str, ...], tasks: tuple[str, ...], number: int
+        self,
+        ids: tuple[str, ...],
+        tasks: tuple[str, ...],
+        number: int,
+        offset: int = 0,
+        limit: int = 0,
     ) -> DiskPage:
         """Return a page of these allocations' disk for another node, and keep the disk for more."""
         if not all(id_ in self._agent.machines for id_ in ids):
-            return DiskPage(fault="the agent does not know it", may_pass=True)
+            return DiskPage(fault=disk_faults.NOT_KNOWN, may_pass=True)
         if not all(map(self._has_ended, ids)):
-            return DiskPage(fault="it has not stopped", may_pass=True)
+            return DiskPage(fault=disk_faults.NOT_STOPPED, may_pass=True)
         self._lent.note_asked(ids)
         await self.until_removed(*ids)
         if self._faults.keys() & ids:
-            return DiskPage(fault="its data has been removed in part")
+            return DiskPage(fault=disk_faults.REMOVED_IN_PART)
         try:
-            return DiskPage(page=await self._lent.page(ids, tasks, number))
+            return await self._lent.page(ids, tasks, number, offset, limit)
         except (OSError, ValueError) as error:
-            return DiskPage(fault=reason_of(error))
+            fault = reason_of(error)
+            return DiskPage(fault=fault, may_pass=fault != disk_faults.REMOVED)
 
     def is_lending(self) -> bool:
         """Say whether another node copies a disk from here, or is about to."""
-        lendable = self._lendable().items()
-        return any(self._lent.is_busy(id_, was_moved=moved) for id_, moved in lendable)
+        replaced_ids = self._replaced_ids()
+        for id_ in self._lendable():
+            transition = self._agent.machines[id_].assignment.desired_transition
+            was_moved = bool(transition and transition.migrate)
+            if self._lent.is_busy(id_, was_moved=was_moved and id_ not in replaced_ids):
+                return True
+        return False
 
     def _finished(self, ids: set[str], by_age: Collection[str] = ()) -> list[str]:
         """Return the finished allocations among `ids` in the order of removal, the oldest first.
@@ -288,24 +301,17 @@ class Collector:
         for id_ in related.intersection(works) - self._replaced_ids():
             if works[id_].is_over and works[id_].assignment.desired_status == RUN:
                 claimed.update(forgotten.intersection(lineage.disk_sources(id_)))
-        for id_, was_moved in self._lendable().items():
-            if self._lent.is_kept(id_, was_moved=was_moved):
-                claimed.add(id_)
+        claimed.update(filter(self._lent.is_needed, self._lendable()))
         return claimed
 
-    def _lendable(self) -> dict[str, bool]:
+    def _lendable(self) -> set[str]:
         """Return the finished allocations whose disks another node may want.
 
-        Each id comes with whether the servers have moved the allocation.
+        The servers ask for no disk of an allocation that they have forgotten.
         """
-        works = self._agent.machines
         migrating = {id_ for id_, x in self._allocations.items() if x.record.migrates}
-        wanted = (migrating - self._replaced_ids()) | self._lent.asked_ids()
-        found = {}
-        for id_ in filter(self._has_ended, wanted.intersection(works)):
-            transition = works[id_].assignment.desired_transition
-            found[id_] = bool(transition and transition.migrate)
-        return found
+        wanted = migrating | self._lent.asked_ids()
+        return set(filter(self._has_ended, wanted.intersection(self._agent.machines)))
 
     async def _remove(
         self,

@@ -7,12 +7,14 @@ keeps a file open between pages. Agents of different releases exchange pages: on
 Every function blocks. Failures are `OSError`, or `ValueError` for a page that makes no sense.
 """
 
+import errno
 import os
 import stat
 import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from functools import cached_property
+from contextlib import contextmanager, suppress
+from itertools import batched
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
@@ -20,21 +22,30 @@ import msgspec
 
 from nodestate.agents.host.tree import (
     SHARED,
+    SHOWN_MAX,
     Access,
     Tree,
     UnsafeEntryError,
     remove_tree,
 )
+from nodestate.errors import system_reason
 from nodestate.system.portable import sync_all, sync_directory
+from nodestate.wire.disk_faults import REMOVED
 
 PAGE_BYTES: Final = 512 << 10
 """A page ends once it has this size, so it stays below twice that."""
 ENTRY_BYTES: Final = 2048
 """What an entry counts besides its path and content. This bounds the files that a page syncs."""
 DEPTH_MAX: Final = 256
+NAMES_AT_ONCE_MAX: Final = 256
+"""How many entries of a directory are looked up each time that it is opened."""
 PARTIAL: Final = ".new"
 
 _CHANGED: Final = "the data has changed during the copy"
+_FOREIGN: Final = (
+    "it has a hard link outside the disk, not all may read it, "
+    "and it does not belong to the owner of its folder"
+)
 _PRIVATE: Final = Access(0o700)
 
 Parts = tuple[str, ...]
@@ -44,7 +55,8 @@ Kind = Literal["directory", "file", "link", "left out"]
 class Piece(msgspec.Struct, frozen=True):
     """A directory entry, or a part of a file. A directory comes after all that it contains.
 
-    `content` is the file's bytes from `offset` on, or the target of a symbolic link.
+    `content` is the file's bytes from `offset` on, or the target of a symbolic link. What lies
+    between a file's pieces is a hole. Its last piece ends at `size`, even if that piece is empty.
     """
 
     path: bytes
@@ -86,15 +98,24 @@ class _Found(NamedTuple):
     parts: Parts
     status: os.stat_result
     kind: Kind
+    folder_user: int = -1
 
 
 class _Plan(NamedTuple):
-    """A `Page` whose pieces are yet to be read, each from an entry and an offset."""
+    """A `Page` whose pieces are yet to be read, each from an entry, an offset and a length."""
 
-    pieces: list[tuple[_Found, int]]
+    pieces: list[tuple[_Found, int, int]]
     before: int
     after: int
     is_last: bool = False
+
+
+class Slice(NamedTuple):
+    """Some bytes of an encoded `Page`, with the size and the CRC-32 of the whole page."""
+
+    content: bytes
+    size: int
+    checksum: int
 
 
 class DiskReader:
@@ -110,16 +131,35 @@ class DiskReader:
         self._plans = self._plan_pages()
         self._plan = _Plan([], 0, 0)
         self._number = -1
+        self._has_failed = False
+        self._begun: Slice | None = None
+        """The whole of the current page, while further slices of it are to be read."""
+        self._link_counts: Counter[int] | None = None
         self.has_ended = False
-        """Whether the page that was read last is the disk's last."""
+        """Whether the slice that was read last ends the disk."""
 
     def is_for(self, allocations: Sequence[Path], tasks: Sequence[str]) -> bool:
         return (allocations, tasks) == (self._allocations, self._tasks)
 
+    def slice(self, number: int, offset: int, limit: int) -> Slice:
+        """Return up to `limit` bytes of a page, which is kept in memory until its end is read."""
+        page = self._begun if number == self._number else None
+        if page is None:
+            encoded = self.page(number)
+            page = Slice(encoded, len(encoded), zlib.crc32(encoded))
+        is_end = offset + limit >= page.size
+        self._begun = None if is_end else page
+        self.has_ended = is_end and self._plan.is_last
+        return page._replace(content=page.content[offset : offset + limit])
+
     def page(self, number: int) -> bytes:
         """Return an encoded `Page`. The page that was read last, and the next one, cost least."""
-        if number < self._number:
+        self._begun = None
+        # Only a copy that begins anew may see a changed file as it is now. One that goes on would
+        # join two versions of the file.
+        if number < self._number or (number == 0 and self._has_failed):
             self._rewind()
+        self._has_failed = True
         while self._number < number:
             try:
                 self._plan = next(self._plans)
@@ -130,115 +170,182 @@ class DiskReader:
                 raise
             self._number += 1
         planned, before, after, is_last = self._plan
-        pieces = [_read_piece(*one) for one in planned]
-        self.has_ended = is_last
+        pieces = [self._read_piece(*one) for one in planned]
+        self._has_failed = False
         return msgspec.msgpack.encode(Page(pieces, before, after, is_last))
 
     def _rewind(self) -> None:
         self._plans = self._plan_pages()
         self._number = -1
+        self._link_counts = None
 
     def _plan_pages(self) -> Iterator[_Plan]:
         """Yield what each page has, without reading the content of any file."""
-        planned: list[tuple[_Found, int]] = []
+        planned: list[tuple[_Found, int, int]] = []
         before = after = zlib.crc32(os.fsencode(self._allocations[-1].name))
         page_bytes = 0
-        for found in map(self._without_outside_links, self._entries()):
+        for found in self._entries():
             size = found.status.st_size if found.kind in ("file", "link") else 0
             path = os.fsencode("/".join(found.parts))
-            for offset in range(0, size or 1, PAGE_BYTES):
+            for offset, length in _spans(found, size):
                 if page_bytes >= PAGE_BYTES:
                     yield _Plan(planned, before, after)
                     planned = []
                     before = after
                     page_bytes = 0
-                planned.append((found, offset))
+                planned.append((found, offset, length))
                 after = zlib.crc32(b"%s %d %d" % (path, size, offset), after)
-                page_bytes += ENTRY_BYTES + len(path) + min(size - offset, PAGE_BYTES)
+                page_bytes += ENTRY_BYTES + len(path) + length
         yield _Plan(planned, before, after, is_last=True)
 
     def _entries(self) -> Iterator[_Found]:
-        trees = [Tree(one) for one in self._allocations if one.is_dir()]
         is_gone = True
         for folder in disk_folders(self._tasks):
-            for tree in trees:
-                if os.path.lexists(tree.root.joinpath(*folder)):
+            for allocation in self._allocations:
+                if _has_folder(allocation, folder):
                     is_gone = False
-                    yield from _walk(tree, folder)
+                    yield from _walk(Tree(allocation), folder)
                     break
         if is_gone:
-            raise OSError("its data has been removed")
+            raise OSError(REMOVED)
 
-    def _without_outside_links(self, found: _Found) -> _Found:
-        """Leave out a file that has a hard link outside the disk: it may be anybody's file."""
-        status = found.status
-        if found.kind != "file" or status.st_nlink == 1:
-            return found
-        is_inside = self._link_counts[status.st_ino] == status.st_nlink
-        return found if is_inside else found._replace(kind="left out")
+    def _read_piece(self, found: _Found, offset: int, length: int) -> Piece:
+        tree, parts, status, kind, _ = found
+        path = os.fsencode("/".join(parts))
+        content: bytes | None = b""
+        with _naming(parts):
+            if kind == "link":
+                with tree.directory(parts[:-1]) as outer:
+                    content = os.fsencode(os.readlink(parts[-1], dir_fd=outer))
+            elif kind == "file":
+                content = _read_file(found, offset, length)
+            if kind == "left out" or content is None:
+                return Piece(path, "left out")
+            if kind == "file" and self._may_be_foreign(found):
+                raise OSError(_FOREIGN)
+        return Piece(
+            path,
+            kind,
+            mode=stat.S_IMODE(status.st_mode),
+            user=status.st_uid,
+            group=status.st_gid,
+            # A task may set any modification time, but a page's integers have 64 bits.
+            modified_ns=min(max(status.st_mtime_ns, 0), 1 << 62),
+            size=status.st_size,
+            offset=offset,
+            content=content,
+        )
 
-    @cached_property
-    def _link_counts(self) -> Counter[int]:
-        files = (one.status for one in self._entries() if one.kind == "file")
-        return Counter(one.st_ino for one in files if one.st_nlink > 1)
+    def _may_be_foreign(self, file: _Found) -> bool:
+        """Say whether a task may have linked somebody else's secret file into its disk."""
+        status = file.status
+        is_public = status.st_mode & stat.S_IROTH
+        if status.st_nlink == 1 or is_public or status.st_uid == file.folder_user:
+            return False
+        if self._link_counts is None:
+            files = (one.status for one in self._entries() if one.kind == "file")
+            self._link_counts = Counter(x.st_ino for x in files if x.st_nlink > 1)
+        return self._link_counts[status.st_ino] != status.st_nlink
+
+
+@contextmanager
+def _naming(parts: Parts) -> Iterator[None]:
+    """Put an entry's path before the text of an `OSError`."""
+    try:
+        yield
+    except OSError as error:
+        path = "/".join(parts)[:SHOWN_MAX]
+        raise OSError(f"{path!a}: {system_reason(error)}") from None
+
+
+def _has_folder(allocation: Path, folder: Parts) -> bool:
+    """Say whether a folder exists; raise if that is unknown, since it must not pass for removed."""
+    with _naming(folder), suppress(FileNotFoundError, NotADirectoryError):
+        allocation.joinpath(*folder).lstat()
+        return True
+    return False
 
 
 def _walk(tree: Tree, parts: Parts) -> Iterator[_Found]:
     """Yield a directory's entries in the order of their names, and then the directory itself."""
     if len(parts) > DEPTH_MAX:
         raise OSError(f"a path has over {DEPTH_MAX} names (DEPTH_MAX)")
-    try:
-        with tree.directory(parts) as directory:
-            own = os.fstat(directory)
-            names = sorted(os.listdir(directory))  # noqa: PTH208  a descriptor
-    except UnsafeEntryError, NotADirectoryError:
+    own = None
+    with (
+        _naming(parts),
+        suppress(UnsafeEntryError, NotADirectoryError),
+        tree.directory(parts) as directory,
+    ):
+        own = os.fstat(directory)
+        names = sorted(os.listdir(directory))  # noqa: PTH208  a descriptor
+    if own is None:
         yield _Found(tree, parts, tree.root.lstat(), "left out")
         return
-    for name in names:
-        with tree.directory(parts) as directory:
-            status = os.lstat(name, dir_fd=directory)
-        if stat.S_ISDIR(status.st_mode):
-            yield from _walk(tree, (*parts, name))
-        elif stat.S_ISREG(status.st_mode):
-            yield _Found(tree, (*parts, name), status, "file")
-        elif stat.S_ISLNK(status.st_mode):
-            yield _Found(tree, (*parts, name), status, "link")
-        else:
-            yield _Found(tree, (*parts, name), status, "left out")
+    for batch in batched(names, NAMES_AT_ONCE_MAX, strict=False):
+        with _naming(parts), tree.directory(parts) as directory:
+            statuses = [os.lstat(name, dir_fd=directory) for name in batch]
+        for name, status in zip(batch, statuses, strict=True):
+            if stat.S_ISDIR(status.st_mode):
+                yield from _walk(tree, (*parts, name))
+            elif stat.S_ISREG(status.st_mode):
+                yield _Found(tree, (*parts, name), status, "file", own.st_uid)
+            elif stat.S_ISLNK(status.st_mode):
+                yield _Found(tree, (*parts, name), status, "link")
+            else:
+                yield _Found(tree, (*parts, name), status, "left out")
     yield _Found(tree, parts, own, "directory")
 
 
-def _read_piece(found: _Found, offset: int) -> Piece:
-    tree, parts, status, kind = found
-    path = os.fsencode("/".join(parts))
-    content = b""
-    if kind == "left out":
-        return Piece(path, kind)
-    if kind == "link":
-        with tree.directory(parts[:-1]) as outer:
-            content = os.fsencode(os.readlink(parts[-1], dir_fd=outer))
-    elif kind == "file":
-        length = min(status.st_size - offset, PAGE_BYTES)
+def _spans(found: _Found, size: int) -> Iterator[tuple[int, int]]:
+    """Yield the offset and the length of each of an entry's pieces; a file's holes have none."""
+    is_sparse = found.kind == "file" and found.status.st_blocks * 512 < size
+    end = 0
+    while True:
+        start, end = _next_data(found, end) if is_sparse else (0, size)
+        for offset in range(start, max(end, start + 1), PAGE_BYTES):
+            yield offset, min(end - offset, PAGE_BYTES)
+        if end == size:
+            return
+
+
+def _next_data(file: _Found, offset: int) -> tuple[int, int]:
+    """Return where a file's next data from `offset` on begins and ends; its size if it has none."""
+    size = file.status.st_size
+    with _naming(file.parts), _opened(file) as descriptor:
+        if descriptor is None:
+            return size, size
         try:
-            with tree.opened(parts, links_max=status.st_nlink) as file:
-                is_same = os.path.samestat(status, os.fstat(file))
-                content = os.pread(file, length, offset)
-        except UnsafeEntryError:  # such as a file that is mounted here
-            return Piece(path, "left out")
-        if not is_same or len(content) != length:
-            raise ValueError(_CHANGED)
-    return Piece(
-        path,
-        kind,
-        mode=stat.S_IMODE(status.st_mode),
-        user=status.st_uid,
-        group=status.st_gid,
-        # A task may set any modification time, but a page's integers have 64 bits.
-        modified_ns=min(max(status.st_mtime_ns, 0), 1 << 62),
-        size=status.st_size,
-        offset=offset,
-        content=content,
-    )
+            start = os.lseek(descriptor, offset, os.SEEK_DATA)
+            end = os.lseek(descriptor, start, os.SEEK_HOLE)
+        except OSError as error:
+            # Any other error is that of a file system which does not tell its holes.
+            return (size, size) if error.errno == errno.ENXIO else (offset, size)
+    return min(start, size), min(end, size)
+
+
+def _read_file(file: _Found, offset: int, length: int) -> bytes | None:
+    """Return a part of a file that is still as it was found; `None` if the file is a mount."""
+    with _opened(file) as descriptor:
+        if descriptor is None:
+            return None
+        content = os.pread(descriptor, length, offset)
+        now, then = os.fstat(descriptor), file.status
+    is_same = (now.st_size, now.st_mtime_ns) == (then.st_size, then.st_mtime_ns)
+    if not (is_same and os.path.samestat(now, then) and len(content) == length):
+        raise OSError(_CHANGED)
+    return content
+
+
+@contextmanager
+def _opened(file: _Found) -> Iterator[int | None]:
+    """Yield a descriptor of a file, or `None` if the file is a mount."""
+    try:
+        with file.tree.opened(file.parts, links_max=file.status.st_nlink) as descriptor:
+            yield descriptor
+    except UnsafeEntryError as error:
+        if not error.is_mount:  # it has become a link, or has got another name
+            raise OSError(_CHANGED) from None
+        yield None
 
 
 class DiskWriter:
@@ -256,6 +363,8 @@ class DiskWriter:
         self._tree = Tree(partial_directory(allocation))
         self._folders = disk_folders(tasks)
         self._checksum = 0
+        self._modified_ns: int | None = None
+        """The modification time in the latest piece, if its file has further pieces."""
 
     def write(self, encoded: bytes) -> bool:
         """Write the next page; return whether the allocation's directory is now complete."""
@@ -298,8 +407,12 @@ class DiskWriter:
                 os.symlink(piece.content, parts[-1], dir_fd=outer)
                 os.chown(parts[-1], *owners, dir_fd=outer, follow_symlinks=False)
                 return
+        # A sender that has restarted does not know how the file was before.
+        if self._modified_ns not in (None, piece.modified_ns):
+            raise ValueError(_CHANGED)
+        end = piece.offset + len(piece.content)
+        self._modified_ns = None if end == piece.size else piece.modified_ns
         with self._tree.opened(parts, os.O_WRONLY | os.O_CREAT) as descriptor:
-            end = piece.offset + len(piece.content)
             os.ftruncate(descriptor, end)
             if piece.content != bytes(len(piece.content)):  # a sparse file stays sparse
                 with open(descriptor, "wb", closefd=False) as file:

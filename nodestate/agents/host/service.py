@@ -22,11 +22,11 @@ from nodestate.agents.host.health.conditions import Conditions
 from nodestate.agents.host.health.node_checks import NodeCheck, twin_check
 from nodestate.agents.host.known_servers import Connect, KnownServers
 from nodestate.agents.host.lifecycle import inputs
-from nodestate.agents.host.lifecycle.steps import ending_wait_s_max
+from nodestate.agents.host.lifecycle.steps import ending_wait_s_max, is_ending
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
-from nodestate.agents.host.migration import LentDisks, fetch_disk
+from nodestate.agents.host.migration import LentDisks, Pages, fetch_disk
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.record_file import RecordFile, recorded_ids
 from nodestate.agents.host.recorder import RETRY_S, SAVE_S_MAX, Recorder, now_on
@@ -45,7 +45,7 @@ from nodestate.model.conditions import CHECKS_ATTRIBUTE, DUPLICATE_AGENT
 from nodestate.model.job import JobType
 from nodestate.model.outcome import JOINING_NODE_EXISTS
 from nodestate.system import systemd
-from nodestate.wire.nodes import DiskPage, NodeWritten
+from nodestate.wire.nodes import NodeWritten
 
 UPKEEP_EVERY_S: Final = 15.0
 CLEAN_EVERY_S: Final = 5.0
@@ -153,7 +153,7 @@ class HostAgent:
             self.allocations,
             self._running,
             self._known,
-            LentDisks(root, clock),
+            LentDisks(root, self._ask_needed_disks, clock),
         )
         self._calls = Calls(self._agent, root, self._metadata, self._collector, clock)
         socket = partial(keep_socket, self._agent, view, self._calls.serve, clock, ids)
@@ -662,17 +662,32 @@ class HostAgent:
     async def _copy_disk(self, work: HostAllocation) -> None:
         """Copy the predecessor's disk from its node, unless the allocation has a disk by now."""
         own, folders = work.record.assignment, self._machine.folders
-        if work.is_stopping or not own.previous_allocation:
+        if work.is_stopping or is_ending(work.record) or not own.previous_allocation:
             return
-        servers, node = self._servers.apart(), self._agent.identity
 
-        async def ask(page: int) -> DiskPage:
-            return await servers.ask(
-                node.number, lambda link: link.previous_disk(node, own.id, page)
-            )
+        async def take_over(holder_id: str) -> None:
+            # The disk moves folder by folder. After a crash, only the saved link leads the next
+            # agent to the rest.
+            recorder = work.recorder
+            recorder.put(inputs.linked(work.record, holder_id))
+            await recorder.until_saved(unless=bool)
+            if recorder.fault:
+                raise OSError(recorder.fault)
+            await self._take_sticky_disk(work)
+            if await READERS.run(folders.is_empty, own.id):
+                raise OSError(f"the disk of allocation {holder_id[:8]} was not moved")
 
         if await READERS.run(folders.is_empty, own.id):
-            await fetch_disk(work.recorder, folders.root / own.id, ask, self._clock)
+            clock = self._clock
+            pages = Pages(self._servers.apart(), self._agent.identity, own.id, clock)
+            directory = folders.root / own.id
+            await fetch_disk(work.recorder, directory, pages, take_over, clock)
+
+    async def _ask_needed_disks(self) -> Sequence[str]:
+        node = self._agent.identity
+        return await self._servers.apart().ask(
+            node.number, lambda link: link.needed_disks(node)
+        )
 
     def _must_outwait(self, work: HostAllocation, writer_id: str) -> bool:
         writer = self.allocations[writer_id]

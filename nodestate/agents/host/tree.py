@@ -44,6 +44,7 @@ class UnsafeEntryError(OSError):
     def __init__(self, name: str, reason: str, *, is_symlink: bool = False) -> None:
         super().__init__(reason)
         self.name, self.is_symlink = name, is_symlink
+        self.is_mount = reason == _MOUNT_POINT
 
 
 class Access(NamedTuple):

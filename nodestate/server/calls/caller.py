@@ -183,6 +183,7 @@ class Backend:
     checkups: Checkups | None = None
 
     def __post_init__(self) -> None:
+        self.started_s = self.clock.monotonic_s()
         self.resolver = Resolver()
         self._present = self.view  # `in_the_past` replaces `view`
         self.waiters = WaiterCounts(self.config)

@@ -235,6 +235,7 @@ def particular_requests(state, allocation):
         Asked("node.service_lookup", NODE_ID, {"Names": {}}),
         Asked("node.shutdown", NODE_ID, {"SecretID": SECRET}),
         Asked("node.task_tokens", NODE_ID, {"SecretID": SECRET, "AllocID": allocation}),
+        Asked("node.needed_disks", NODE_ID, {"SecretID": SECRET}),
         Asked("node.previous_disk", NODE_ID, {"SecretID": SECRET, "AllocID": allocation}),
         Asked("node.events", NODE_ID, {"SecretID": SECRET, "NodeEvents": EVENTS}),
         Asked("node.eligibility", NODE_ID, {"Eligibility": "eligible"}, without=("cas",)),

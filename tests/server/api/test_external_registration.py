@@ -296,6 +296,7 @@ def agent_calls(node_id, secret):
         ("PUT", f"{path}/events", shown | {"NodeEvents": [{"Message": "x"}]}),
         ("PUT", f"{path}/allocations", shown | {"Alloc": [report]}),
         ("PUT", f"{path}/task-tokens", shown | {"AllocID": UNKNOWN_ID}),
+        ("PUT", f"{path}/needed-disks", shown),
         ("PUT", f"{path}/previous-disk", shown | {"AllocID": UNKNOWN_ID}),
         ("PUT", f"{path}/shutdown", shown | {"Deadline": SECOND_NS}),
         ("GET", f"{path}/connect", None),

@@ -79,6 +79,7 @@ NOT_LOGGED = {
     "job.plan",
     "node.shutdown",
     "node.task_tokens",
+    "node.needed_disks",
     "node.previous_disk",
     "node.service_lookup",
     "job.validate",

@@ -86,6 +86,7 @@ EXPECTED = {
     (READ, "/v1/node/:id/connect"): "the node's secret",
     (WRITE, "/v1/node/:id/service-lookup"): "the node's secret",
     (WRITE, "/v1/node/:id/shutdown"): "the node's secret in the body",
+    (WRITE, "/v1/node/:id/needed-disks"): "the node's secret in the body",
     (WRITE, "/v1/node/:id/previous-disk"): "the node's secret in the body",
     (WRITE, "/v1/node/:id/task-tokens"): "the node's secret in the body",
     (WRITE, "/v1/node/:id/services"): "the node's secret in the body",

@@ -27,6 +27,7 @@ OF_AGENTS = [
     "allocations",
     "events",
     "heartbeat",
+    "needed-disks",
     "previous-disk",
     "services",
     "shutdown",

@@ -1,14 +1,22 @@
-"""Relays a disk with `migrate = true` from a finished allocation's agent to its replacement's."""
+"""Relays a disk with `migrate = true` from a finished allocation's agent to its replacement's.
+
+The servers also tell the old node's agent for how long it must keep the disk.
+"""
 
 import asyncio
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from nodestate.errors import NodestateError, RpcError
 from nodestate.fsm.nodes import refuse_agent
+from nodestate.fsm.state import State
 from nodestate.jobspec.features import DISK_MIGRATION, features_of
-from nodestate.model.allocation import LOST, UNKNOWN, Allocation
+from nodestate.model.allocation import COMPLETE, Allocation
+from nodestate.model.node import Node
+from nodestate.model.text import NANOSECONDS
 from nodestate.planning.disks import awaited_tasks, disk_holders
 from nodestate.server.api.call import HttpCall
 from nodestate.server.api.replies import NO_STORE, Reply
@@ -17,9 +25,11 @@ from nodestate.server.api.route import WITH_BODY, WRITES, WRITING, Operation, Ro
 from nodestate.server.calls.admissions import NOT_ON_NODE
 from nodestate.server.calls.agents import claimed_secret_digest, masked_error
 from nodestate.server.calls.authorization import make_fresh
+from nodestate.server.calls.caller import Backend
 from nodestate.server.calls.permissions import NODE_SECRET
 from nodestate.server.calls.problems import refused
-from nodestate.wire.nodes import DiskAsked, DiskPage
+from nodestate.wire import disk_faults
+from nodestate.wire.nodes import DiskAsked, DiskPage, NeededDisks, NeededDisksAsked
 from nodestate.wire.problems import ProblemError
 
 PAGE_S_MAX: Final = 7.0
@@ -32,55 +42,144 @@ async def read_previous_disk(call: HttpCall) -> Reply:
     The caller names only its own allocation. The state decides whose files are read, and which.
     """
     sent = call.decoded(DiskAsked)
+    state = await _state_for_agent(call, sent.secret_id)
+    own = state.allocations.get(sent.alloc_id)
+    if own is None or own.node_key != call.node_key():
+        raise ProblemError(NOT_ON_NODE)
+    if not (tasks := awaited_tasks(state, own)):
+        # This answer may overtake the allocation's stop, and must start no task.
+        page = DiskPage(fault=disk_faults.NOT_AWAITED, may_pass=True)
+    elif holders := disk_holders(state, own):
+        old = holders[-1]
+        page = await _ask_old_node(call.backend, holders, tasks, sent)
+        if page.fault:
+            where = f"allocation {old.id[:8]} on node {old.node_name}"
+            page = replace(page, fault=f"{where}: {page.fault}")
+        local_id = old.id if old.node_key == own.node_key else ""
+        page = replace(page, local_alloc_id=local_id)
+    else:
+        page = DiskPage(fault=disk_faults.NONE_HAS_RUN)
+    return call.json(page, headers=NO_STORE)
+
+
+async def _state_for_agent(call: HttpCall, secret_id: str) -> State:
+    """Return a state that has every acknowledged write, if the caller has the node's secret."""
     check_region(call.query, call.backend.config)
-    key, digest = call.node_key(), claimed_secret_digest(call, sent.secret_id)
+    key, digest = call.node_key(), claimed_secret_digest(call, secret_id)
     await make_fresh(call)
     state = call.backend.view.state()
     if refusal := refuse_agent(state, key, digest):
         raise await masked_error(call, refused(refusal))
-    own = state.allocations.get(sent.alloc_id)
-    if own is None or own.node_key != key:
-        raise ProblemError(NOT_ON_NODE)
-    if not (tasks := awaited_tasks(state, own)):
-        page = DiskPage(fault="the allocation waits for no disk")
-    elif holders := disk_holders(state, own):
-        page = await _ask_old_node(call, holders, tasks, sent.page)
-    else:
-        page = DiskPage(fault="no earlier allocation is known to have run")
-    return call.json(page, headers=NO_STORE)
+    return state
 
 
 async def _ask_old_node(
-    call: HttpCall, holders: list[Allocation], tasks: list[str], number: int
+    backend: Backend, holders: list[Allocation], tasks: list[str], sent: DiskAsked
 ) -> DiskPage:
-    """Return the page, or the old node's fault. An error status would blame this server."""
+    """Return the page, or the old node's fault. An error status would blame this server.
+
+    A fault has `may_pass` unless the data cannot come: without it, an agent of 0.13.0 starts its
+    tasks on an empty disk at once.
+    """
     old = holders[-1]
-    node = call.backend.view.state().node(old.node_key)
-    agents = call.backend.agents
-
-    def fault(text: str, *, may_pass: bool = False) -> DiskPage:
-        where = f"allocation {old.id[:8]} on node {old.node_name}"
-        return DiskPage(fault=f"{where}: {text}", may_pass=may_pass)
-
-    if node is None or agents is None:
-        return fault("the node is gone")
+    node = backend.view.state().node(old.node_key)
+    if node is None or backend.agents is None:
+        return DiskPage(fault=disk_faults.NODE_GONE)
     if DISK_MIGRATION not in features_of(node.attributes):
-        return fault("the node's agent is Nomad's, or older than 0.13.0")
-    if not old.is_terminal:
-        # The servers may stop it only once the replacement is healthy.
-        return fault("it has not stopped")
-    body = {"AllocIDs": [one.id for one in holders], "Tasks": tasks, "Page": number}
+        return DiskPage(fault=disk_faults.CANNOT_SEND)
+    if old.is_outgoing:
+        return DiskPage(fault=disk_faults.NOT_STOPPED)
+    if not old.is_terminal:  # it is `unknown`, or its node has just reconnected
+        return _delay(backend, old, disk_faults.NOT_STOPPED)
+    body = {
+        "AllocIDs": [one.id for one in holders],
+        "Tasks": tasks,
+        "Page": sent.page,
+        "Offset": sent.offset,
+        "Limit": sent.limit,
+    }
     try:
         async with asyncio.timeout(PAGE_S_MAX):
-            reply = await agents.call(old.node_key, "FileSystem.DiskPage", body)
+            reply = await backend.agents.call(old.node_key, "FileSystem.DiskPage", body)
         page = msgspec.convert(reply, DiskPage)
     except (RpcError, msgspec.ValidationError) as error:
-        return fault(str(error))
+        return DiskPage(fault=str(error), may_pass=True)
     except NodestateError, ConnectionError, TimeoutError:
-        # Work that was lost with its node has been down for long enough.
-        is_lost = node.is_silent and old.client_status in (LOST, UNKNOWN)
-        return fault("the node does not answer", may_pass=bool(number) or not is_lost)
-    return fault(page.fault, may_pass=page.may_pass) if page.fault else page
+        return _delay(backend, old, disk_faults.LATE)
+    # An agent of 0.13.0 calls every fault of its files final.
+    is_final = page.fault in ("", disk_faults.REMOVED, disk_faults.REMOVED_IN_PART)
+    return replace(page, may_pass=not is_final)
+
+
+def _delay(backend: Backend, old: Allocation, if_alive: str) -> DiskPage:
+    """Return the fault for a page that does not come now: the node's silence, or else `if_alive`."""
+    node = backend.view.state().node(old.node_key)
+    if node is None:
+        return DiskPage(fault=disk_faults.NODE_GONE)
+    if not (node.is_silent or node.is_unreachable):
+        return DiskPage(fault=if_alive, may_pass=True)
+    if _silent_s(backend, node) < disk_faults.SILENCE_S_MAX:
+        return DiskPage(fault=disk_faults.SILENT, may_pass=True)
+    return DiskPage(fault=disk_faults.LONG_SILENT)
+
+
+def _silent_s(backend: Backend, node: Node) -> float:
+    """Return for how long a node has been silent at least.
+
+    The time before this server's start does not count. When a whole site is switched on again, the
+    old node may be a little later than the new one.
+    """
+    since_ns = node.status_updated_at * NANOSECONDS
+    if node.is_unreachable:
+        since_ns = node.verdict_ns
+    silent_s = (backend.clock.now_ns() - since_ns) / NANOSECONDS
+    return min(silent_s, backend.clock.monotonic_s() - backend.started_s)
+
+
+async def read_needed_disks(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/node/:id/needed-disks`; needs the node's secret even if ACLs are off."""
+    state = await _state_for_agent(call, call.decoded(NeededDisksAsked).secret_id)
+    key = call.node_key()
+    needed: list[Allocation] = []
+    for latest in _latest_successors(state, state.allocations_on(key)):
+        if awaited_tasks(state, latest):
+            needed += [latest, *disk_holders(state, latest)]
+        elif _may_be_replaced(state, latest):
+            needed.append(latest)
+            # It may have ended before its start, and then its replacement needs what it needed.
+            needed += disk_holders(state, latest) if latest.is_terminal else []
+    ids = sorted({one.id for one in needed if one.node_key == key})
+    return call.json(NeededDisks(alloc_ids=tuple(ids)), headers=NO_STORE)
+
+
+def _latest_successors(
+    state: State, allocations: Iterable[Allocation]
+) -> Iterator[Allocation]:
+    """Yield the end of each chain of replacements that these allocations are part of, once."""
+    seen: set[str] = set()
+    for first in allocations:
+        one: Allocation | None = first
+        while one is not None and one.id not in seen:
+            seen.add(one.id)
+            if not one.next_allocation:
+                yield one
+            one = state.allocations.get(one.next_allocation)
+
+
+def _may_be_replaced(state: State, allocation: Allocation) -> bool:
+    """Say whether a later allocation may come, and copy a disk for this allocation's instance."""
+    job = state.job(allocation.job_key)
+    if job is None or job.stop or job.create_index != allocation.job_create_index:
+        return False
+    group = job.group(allocation.task_group)
+    if group is None or not group.ephemeral_disk.migrate:
+        return False
+    is_done = (
+        allocation.job_type.runs_to_completion
+        and allocation.client_status == COMPLETE
+        and not allocation.is_server_terminal
+    )
+    return allocation.is_instance_wanted and not is_done
 
 
 ROUTES: Final = (
@@ -95,6 +194,20 @@ ROUTES: Final = (
             parameters=WRITING,
             body=DiskAsked,
             answer=DiskPage,
+            errors=(404, *WITH_BODY, 503),
+        ),
+    ),
+    Route(
+        WRITES,
+        "/v1/node/:id/needed-disks",
+        "node.needed_disks",
+        read_needed_disks,
+        NODE_SECRET,
+        Operation(
+            summary="List the disks that a node must keep for replacements, as its agent",
+            parameters=WRITING,
+            body=NeededDisksAsked,
+            answer=NeededDisks,
             errors=(404, *WITH_BODY, 503),
         ),
     ),
