@@ -536,6 +536,34 @@ async def test_the_next_agent_sends_a_stop_or_kill_signal_that_was_recorded_but_
     assert (len(node.times("stop")), node.times("end")) == (1, [end_s])
 
 
+@pytest.mark.parametrize("is_signal_due", [False, True])
+@virtual
+async def test_the_next_agent_signals_no_listed_task_for_a_shutdown_that_was_cut_short(
+    node, is_signal_due
+):
+    services = [{"Name": "web", "Provider": "nomad"}]
+    node.add("service", task("stop_s=1", ShutdownDelay=5 * SECOND), Services=services)
+    await node.at(2)
+    (run,) = node.machine.runs
+    run.ask_to_stop = lambda *_: node.machine.kill_agent()
+    node.work.interrupt()
+    await node.at(8 if is_signal_due else 4)
+    del run.ask_to_stop
+    listed_at_signal = []
+
+    def note_listed(*arguments):
+        listed_at_signal.append(node.listed())
+        type(run).ask_to_stop(run, *arguments)
+
+    run.ask_to_stop = note_listed
+    node.machine.store.delay_s_max = 2
+    node.start()
+    await node.at(30)
+
+    assert listed_at_signal == ([[]] if is_signal_due else [])
+    assert (node.status(), node.listed()) == ("running", ["web"])
+
+
 @pytest.mark.parametrize("keeps_tasks", [False, True])
 @virtual
 async def test_a_failed_task_needs_a_server_to_restart_after_a_reboot_or_without_keep_tasks(
@@ -623,6 +651,26 @@ async def test_a_lost_allocations_exit_is_reported_though_its_record_is_damaged(
     await node.at(25)
     node.machine.driver.hang.set(is_on=False)
     await node.at(35)
+
+    assert (node.status(), node.events()) == ("complete", ["Started", "Terminated"])
+
+
+@virtual
+async def test_a_removed_node_keeps_an_exit_without_a_record_until_it_has_joined_again(
+    node,
+):
+    node.add("batch", task("run_s=5"))
+    await node.at(2)
+    node.machine.kill_agent()
+    node.machine.store.damage(RECORD, "remove")
+    node.update(client_status="lost", desired_status="stop")
+    node.cluster.secrets.clear()
+    node.cluster.join_secret = "another"
+    await node.at(10)
+    node.start()
+    await node.at(20)
+    node.cluster.join_secret = None
+    await node.at(60)
 
     assert (node.status(), node.events()) == ("complete", ["Started", "Terminated"])
 

@@ -723,7 +723,8 @@ class HostAgent:
             await self._strays.look(driver)
         await has_answer.wait()
         while not self._is_ending:
-            self._strays.stop(group, keeps_exits=False)
+            # A removed node has got a refusal, and no list of its work.
+            self._strays.stop(group, keeps_exits=self._agent.is_removed)
             await self._clock.sleep(
                 CLEAN_EVERY_S if self._strays.is_silent(driver) else STRAYS_EVERY_S
             )

@@ -23,6 +23,7 @@ from nodestate.agents.host.lifecycle.record import (
     Stop,
     StopCause,
     StopStage,
+    TaskRecord,
     hook_of,
     is_sidecar,
     runs_once,
@@ -129,9 +130,21 @@ def to_list(record: AllocationRecord) -> tuple[str, ...]:
     """
     if record.stop is not None or record.is_over or not record.has_begun:
         return ()
+    # An earlier agent's stop of the group is over, but it may have sent this signal. So the stop of
+    # that task goes on, and the signal is sent again.
+    stops = filter(None, map(_stop_with_group, record.tasks.values()))
+    if any(one.stage is StopStage.SIGNALLING for one in stops):
+        return ()
     up = (one for one in record.specs if one.services and record.tasks[one.name].is_up)
     group = record.assignment.group
     return (*([GROUP] if group and group.services else []), *(one.name for one in up))
+
+
+def _stop_with_group(task: TaskRecord) -> Stop | None:
+    """Return the stop of a running task, if that stop was begun as a part of its group's."""
+    if task.is_dead or task.phase is not RunPhase.RUNNING or task.stop is None:
+        return None
+    return task.stop if task.stop.cause is StopCause.ALLOCATION else None
 
 
 def is_ending(record: AllocationRecord) -> bool:
@@ -239,6 +252,10 @@ class _Turn:
         record, group = self.record, self.record.assignment.group
         if not (is_ending(record) or record.is_interrupted or record.is_restarting):
             self.record = replace(record, stop=None)
+            # An earlier agent may have been killed while it stopped the tasks for its own end.
+            for name, task in record.tasks.items():
+                if (left := _stop_with_group(task)) and left.is_waiting:
+                    self.record = self.record.with_task(name, stop=None)
             return
         specs = [one for one in record.specs if hook_of(one) != POSTSTOP]
         stop = record.stop or Stop(since_s=self._now.monotonic_s)
