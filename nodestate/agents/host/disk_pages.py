@@ -13,8 +13,8 @@ import stat
 import zlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
-from itertools import batched
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import batched, groupby
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
@@ -26,6 +26,7 @@ from nodestate.agents.host.tree import (
     Access,
     Tree,
     UnsafeEntryError,
+    opened_in,
     remove_tree,
 )
 from nodestate.errors import system_reason
@@ -100,6 +101,11 @@ class _Found(NamedTuple):
     kind: Kind
     folder_user: int = -1
 
+    @property
+    def place(self) -> tuple[Tree, Parts]:
+        """Return the directory that must be open for the entry to be read."""
+        return self.tree, self.parts[:-1] if self.kind in ("file", "link") else ()
+
 
 class _Plan(NamedTuple):
     """A `Page` whose pieces are yet to be read, each from an entry, an offset and a length."""
@@ -170,7 +176,13 @@ class DiskReader:
                 raise
             self._number += 1
         planned, before, after, is_last = self._plan
-        pieces = [self._read_piece(*one) for one in planned]
+        pieces: list[Piece] = []
+        # Opening a directory's path costs more than reading a small file in it.
+        for (tree, parts), neighbours in groupby(planned, lambda one: one[0].place):
+            with ExitStack() as opened:
+                with _naming(parts):
+                    outer = opened.enter_context(tree.directory(parts))
+                pieces += (self._read_piece(outer, *one) for one in neighbours)
         self._has_failed = False
         return msgspec.msgpack.encode(Page(pieces, before, after, is_last))
 
@@ -209,16 +221,15 @@ class DiskReader:
         if is_gone:
             raise OSError(REMOVED)
 
-    def _read_piece(self, found: _Found, offset: int, length: int) -> Piece:
-        tree, parts, status, kind, _ = found
+    def _read_piece(self, outer: int, found: _Found, offset: int, length: int) -> Piece:
+        _, parts, status, kind, _ = found
         path = os.fsencode("/".join(parts))
         content: bytes | None = b""
         with _naming(parts):
             if kind == "link":
-                with tree.directory(parts[:-1]) as outer:
-                    content = os.fsencode(os.readlink(parts[-1], dir_fd=outer))
+                content = os.fsencode(os.readlink(parts[-1], dir_fd=outer))
             elif kind == "file":
-                content = _read_file(found, offset, length)
+                content = _read_file(outer, found, offset, length)
             if kind == "left out" or content is None:
                 return Piece(path, "left out")
             if kind == "file" and self._may_be_foreign(found):
@@ -311,7 +322,11 @@ def _spans(found: _Found, size: int) -> Iterator[tuple[int, int]]:
 def _next_data(file: _Found, offset: int) -> tuple[int, int]:
     """Return where a file's next data from `offset` on begins and ends; its size if it has none."""
     size = file.status.st_size
-    with _naming(file.parts), _opened(file) as descriptor:
+    with (
+        _naming(file.parts),
+        file.tree.directory(file.parts[:-1]) as outer,
+        _opened(outer, file) as descriptor,
+    ):
         if descriptor is None:
             return size, size
         try:
@@ -323,9 +338,9 @@ def _next_data(file: _Found, offset: int) -> tuple[int, int]:
     return min(start, size), min(end, size)
 
 
-def _read_file(file: _Found, offset: int, length: int) -> bytes | None:
+def _read_file(outer: int, file: _Found, offset: int, length: int) -> bytes | None:
     """Return a part of a file that is still as it was found; `None` if the file is a mount."""
-    with _opened(file) as descriptor:
+    with _opened(outer, file) as descriptor:
         if descriptor is None:
             return None
         content = os.pread(descriptor, length, offset)
@@ -337,10 +352,12 @@ def _read_file(file: _Found, offset: int, length: int) -> bytes | None:
 
 
 @contextmanager
-def _opened(file: _Found) -> Iterator[int | None]:
+def _opened(outer: int, file: _Found) -> Iterator[int | None]:
     """Yield a descriptor of a file, or `None` if the file is a mount."""
     try:
-        with file.tree.opened(file.parts, links_max=file.status.st_nlink) as descriptor:
+        with opened_in(
+            outer, file.parts[-1], links_max=file.status.st_nlink
+        ) as descriptor:
             yield descriptor
     except UnsafeEntryError as error:
         if not error.is_mount:  # it has become a link, or has got another name
@@ -377,8 +394,10 @@ class DiskWriter:
             self._tree.root.mkdir(0o700, parents=True)
         elif page.before != self._checksum:
             raise ValueError(_CHANGED)
-        for piece in page.pieces:
-            self._write_piece(piece)
+        for parts, neighbours in groupby(page.pieces, self._place_of):
+            with self._tree.directory(parts, _PRIVATE) as outer:
+                for piece in neighbours:
+                    self._write_piece(outer, piece)
         self._checksum = page.after
         self.page_count += 1
         if page.is_last:
@@ -388,31 +407,38 @@ class DiskWriter:
     def discard(self) -> None:
         remove_tree(self._tree.root)
 
-    def _write_piece(self, piece: Piece) -> None:
-        parts = tuple(os.fsdecode(piece.path).split("/"))
+    def _place_of(self, piece: Piece) -> Parts:
+        """Return the directory that a piece is written in, or that it stands for."""
         if piece.kind == "left out":
-            self.left_out_count += 1
-            self.first_left_out = self.first_left_out or "/".join(parts)
-            return
+            return ()
+        parts = tuple(os.fsdecode(piece.path).split("/"))
         outer_parts = parts if piece.kind == "directory" else parts[:-1]
         if outer_parts[:2] not in self._folders or {"", ".", ".."}.intersection(parts):
             raise ValueError("a page names a path outside the disk")
+        return outer_parts
+
+    def _write_piece(self, outer: int, piece: Piece) -> None:
+        path = os.fsdecode(piece.path)
+        name = path.rpartition("/")[2]
         # Only root may give files away.
         owners = (piece.user, piece.group) if os.geteuid() == 0 else (-1, -1)
-        with self._tree.directory(outer_parts, _PRIVATE) as outer:
-            if piece.kind == "directory":
-                _complete(outer, piece, Access(piece.mode & 0o3777, *owners))
-                return
-            if piece.kind == "link":
-                os.symlink(piece.content, parts[-1], dir_fd=outer)
-                os.chown(parts[-1], *owners, dir_fd=outer, follow_symlinks=False)
-                return
+        if piece.kind == "left out":
+            self.left_out_count += 1
+            self.first_left_out = self.first_left_out or path
+            return
+        if piece.kind == "directory":
+            _complete(outer, piece, Access(piece.mode & 0o3777, *owners))
+            return
+        if piece.kind == "link":
+            os.symlink(piece.content, name, dir_fd=outer)
+            os.chown(name, *owners, dir_fd=outer, follow_symlinks=False)
+            return
         # A sender that has restarted does not know how the file was before.
         if self._modified_ns not in (None, piece.modified_ns):
             raise ValueError(_CHANGED)
         end = piece.offset + len(piece.content)
         self._modified_ns = None if end == piece.size else piece.modified_ns
-        with self._tree.opened(parts, os.O_WRONLY | os.O_CREAT) as descriptor:
+        with opened_in(outer, name, os.O_WRONLY | os.O_CREAT) as descriptor:
             os.ftruncate(descriptor, end)
             if piece.content != bytes(len(piece.content)):  # a sparse file stays sparse
                 with open(descriptor, "wb", closefd=False) as file:

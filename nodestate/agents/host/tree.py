@@ -138,6 +138,18 @@ class Tree(NamedTuple):
         return (IN_MEMORY, *parts) if (self.root / IN_MEMORY).is_mount() else parts
 
 
+@contextmanager
+def opened_in(
+    outer: int, name: str, flags: int = os.O_RDONLY, *, links_max: int = 1
+) -> Iterator[int]:
+    """Like `Tree.opened`, for an entry of a directory that `Tree.directory` has opened."""
+    descriptor = _open(outer, name, flags, links_max=links_max)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
 def is_among_logs(parts: Sequence[str]) -> bool:
     # Some file systems ignore case.
     return tuple(one.casefold() for one in parts[:2]) == LOGS
