@@ -435,7 +435,7 @@ class DiskAsked(Record, frozen=True, kw_only=True):
     offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] = 0
     """With `Limit`: the byte of the page at which the answer begins."""
     limit: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] = 0
-    """The most bytes to answer with; 0 for the whole page. An older server or agent ignores it."""
+    """The most bytes to answer with; 0 for the whole page. An agent of 0.13.0 ignores it."""
 
 
 class DiskPage(Record, frozen=True, kw_only=True):

@@ -163,6 +163,21 @@ async def test_any_other_failure_fails_the_allocation_before_any_task(
 
 
 @virtual
+async def test_a_server_that_refuses_slices_is_asked_for_whole_pages(node, tmp_path):
+    async def previous_disk(node_id, secret_id, id_, number, offset=0, limit=0):
+        if offset or limit:
+            raise ResponseError(400, 'request body: found an unknown field "Limit"')
+        return page(number)
+
+    node.machine.folders.root = tmp_path
+    node.client.previous_disk = previous_disk
+    place(node)
+    await node.at(2)
+
+    assert last_word(node) == "Copied 2 bytes"
+
+
+@virtual
 async def test_a_full_disk_fails_the_allocation(node, tmp_path, monkeypatch):
     def refuse(_):
         raise OSError(errno.ENOSPC, "")

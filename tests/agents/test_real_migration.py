@@ -1,6 +1,7 @@
 """Tests `migrate` in `ephemeral_disk` with three real servers, and a real agent at each."""
 
 import json
+import os
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -11,11 +12,13 @@ import pytest
 from nodestate.client import Client
 from nodestate.client_tls import client_context
 from nodestate.errors import NodestateError, ResponseError
+from nodestate.model.allocation import failure_text
 from nodestate.wire.nodes import DrainSpec
 from tests.agents.hosts import agent, script
 from tests.agents.joined import job
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.cluster.running import RunningCluster
+from tests.releases import unpack_release
 from tests.waiting import read_soon, soon
 
 pytestmark = [
@@ -27,8 +30,11 @@ pytestmark = [
 
 
 @asynccontextmanager
-async def site_in(path, *, is_guarded):
-    """Run the servers, with ACLs and TLS if `is_guarded`; `start(n)` runs an agent at server n."""
+async def site_in(path, *, is_guarded, code=None):
+    """Run the servers, with ACLs and TLS if `is_guarded`; `start(n)` runs an agent at server n.
+
+    `code` is the folder of the servers' release, if that is not this checkout.
+    """
     settings, environment, tls = {}, {}, None
     if is_guarded:
         authority = make_authority()
@@ -40,7 +46,8 @@ async def site_in(path, *, is_guarded):
     urls = [one.url for one in cluster.servers]
     async with AsyncExitStack() as stack:
         stack.callback(cluster.destroy)
-        cluster.start_all()
+        for process in cluster.processes.values():
+            process.start(code and {"PYTHONPATH": str(code)})
         anybody = await stack.enter_async_context(Client(urls[0], tls=tls))
 
         async def has_leader():
@@ -52,8 +59,9 @@ async def site_in(path, *, is_guarded):
         await soon(has_leader)
         token = (await anybody.acl.bootstrap()).secret_id if is_guarded else ""
 
-        def start(number):
+        def start(number, code=None):
             reach = {"NODESTATE_ADDR": urls[number], "NODESTATE_TOKEN": token}
+            reach |= {"PYTHONPATH": str(code)} if code else {}
             data, name = path / f"node{number}", f"-name=node{number}"
             return stack.enter_context(agent(data, name, **reach, **environment))
 
@@ -86,10 +94,21 @@ async def allocation_on(site, number, status):
     return chosen(found)[0]
 
 
-async def run_and_drain(site, text):
-    """Run a task on node 0, and drain that node to node 1; return the two agents."""
-    first = site.start(0)
-    group = {"EphemeralDisk": {"SizeMB": 10, "Migrate": True}}
+async def run_and_drain(site, text, *, code=None):
+    """Run a task on node 0, and drain that node to node 1; return the two agents.
+
+    `code` is the folder of the release that node 0 runs.
+    """
+    first = site.start(0, code)
+    group = {
+        "EphemeralDisk": {"SizeMB": 10, "Migrate": True},
+        "ReschedulePolicy": {
+            "Delay": 5 * 10**9,
+            "DelayFunction": "constant",
+            "Unlimited": True,
+        },
+        "Update": {"MinHealthyTime": 1},
+    }
     await site.client.jobs.register(
         job("db", script(text, KillTimeout=10**11), group=group)
     )
@@ -103,6 +122,12 @@ async def run_and_drain(site, text):
         identity(site, 0)[0], DrainSpec(deadline=3600 * 10**9)
     )
     return first, second
+
+
+async def drain_back(site):
+    """Open node 0 again, and drain node 1."""
+    await site.client.nodes.drain(identity(site, 0)[0], None, mark_eligible=True)
+    await site.client.nodes.drain(identity(site, 1)[0], DrainSpec(deadline=-1))
 
 
 def migration_events(allocation):
@@ -170,3 +195,58 @@ async def test_a_copy_outlasts_a_crash_of_each_agent_and_a_forced_gc(tmp_path):
         old, copied = sorted(tmp_path.glob("node*/alloc/*/web/local/f"))
         assert old.read_bytes() == copied.read_bytes()
         assert migration_events(new)[-1] == "Copied 100000000 bytes"
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("are_servers_old", [False, True])
+async def test_a_disk_moves_from_and_to_an_agent_of_0_13_0(
+    tmp_path, monkeypatch, are_servers_old
+):
+    unpack_release("925748f", old := tmp_path / "old")
+    monkeypatch.chdir(tmp_path)  # `python -m` would find the checkout first
+    text = (
+        "head -c 700000 /dev/urandom >>local/f; truncate -s +3M local/f; echo end >>local/f;"
+        "truncate -s +1M local/f; touch ready; exec sleep 300"
+    )
+
+    async def written_on(number):
+        id_ = (await allocation_on(site, number, "running")).id
+        here = tmp_path / f"node{number}/alloc" / id_
+        await soon((here / "web/ready").exists)
+        return (here / "web/local/f").read_bytes()
+
+    code = old if are_servers_old else None
+    async with site_in(tmp_path, is_guarded=False, code=code) as site:
+        await run_and_drain(site, text, code=old)
+        (first,) = (x.read_bytes() for x in tmp_path.glob("node0/alloc/*/web/local/f"))
+        second = await written_on(1)
+        await drain_back(site)
+        third = await written_on(0)
+
+        node = await site.client.nodes.read(identity(site, 0)[0])
+        assert node.attributes["nodestate.version"] == "0.13.0"
+        assert (len(second), len(third)) == (2 * len(first), 3 * len(first))
+        assert second.startswith(first)
+        assert third.startswith(second)
+
+
+@pytest.mark.release
+@pytest.mark.skipif(os.geteuid() != 0, reason="gives a file away")
+async def test_a_disk_that_cannot_be_copied_stays_and_is_taken_over_on_its_own_node(
+    tmp_path,
+):
+    text = (
+        "echo start >>local/f; chown 71 local/f; chmod 600 local/f; ln local/f tmp/f;"
+        "touch ready; exec sleep 300"
+    )
+    async with site_in(tmp_path, is_guarded=False) as site:
+        await run_and_drain(site, text)
+        failed = await allocation_on(site, 1, "failed")
+        assert "'web/local/f': it has a hard link" in failure_text(failed.task_states)
+        await drain_back(site)
+        new = await allocation_on(site, 0, "running")
+
+        here = tmp_path / "node0/alloc" / new.id
+        await soon((here / "web/ready").exists)
+        assert (here / "web/local/f").read_text().split() == ["start", "start"]
+        assert migration_events(new)[-1].startswith("Took over")

@@ -75,8 +75,8 @@ class Pages:
     """Gets the pages of the disk that one allocation takes over, in slices that suit the link.
 
     Whole pages of many copies would fill a slow link for longer than a server waits. So the slices
-    begin small, and grow only while the answers come quickly. A server or an agent of 0.13.0 sends
-    whole pages all the same.
+    begin small, and grow only while the answers come quickly. Only whole pages come from a server
+    or an agent of 0.13.0.
     """
 
     def __init__(

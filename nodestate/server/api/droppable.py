@@ -26,10 +26,12 @@ from nodestate.wire.job_files import ParseSent
 from nodestate.wire.nodes import (
     AnythingSent,
     ConditionSent,
+    DiskAsked,
     DrainSpec,
     EventsSent,
     HeartbeatSent,
     HoldSent,
+    NeededDisksAsked,
     NodeSent,
     PoolSent,
     PoolShown,
@@ -155,7 +157,7 @@ ANSWERS: Final[Mapping[type, Answer]] = {
 
 OF_OTHER_PROGRAMS: Final = frozenset(
     {AlertsSent, EventsSent, HeartbeatSent, NamesAsked, ReportSent, ServicesSent}
-    | {ShutdownSent, TaskTokensAsked}
+    | {DiskAsked, NeededDisksAsked, ShutdownSent, TaskTokensAsked}
 )
 """Bodies that may have any further key, and whose records are not looked into.
 

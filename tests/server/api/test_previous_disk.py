@@ -242,7 +242,7 @@ async def test_a_slice_is_asked_for_and_passed_on(api, agents):
     agents.reply = {"Page": "AAAA", "Size": 9, "Checksum": 7}
     await run_and_move(api)
 
-    answer = await ask(api, OTHER_ID, Page=2, Offset=6, Limit=3)
+    answer = await ask(api, OTHER_ID, Page=2, Offset=6, Limit=3, OfALaterAgent=1)
 
     assert agents.body.items() >= {"Page": 2, "Offset": 6, "Limit": 3}.items()
     rest = {"Fault": "", "MayPass": False, "LocalAllocID": ""}
