@@ -243,10 +243,13 @@ async def test_the_next_allocation_on_the_node_of_a_failed_one_copies_anew(
 
 @pytest.mark.parametrize("answer", [page(0), fault("'f': Permission denied")])
 @virtual
-async def test_a_disk_that_is_on_the_node_already_is_moved_and_not_copied(node, answer):
+async def test_a_disk_that_is_on_the_node_already_is_moved_and_not_copied(
+    node, tmp_path, answer
+):
     async def previous_disk(*_, **__):
         return msgspec.structs.replace(answer, local_alloc_id=THIRD_ID)
 
+    node.machine.folders.root = tmp_path
     node.client.previous_disk = previous_disk
     node.add("service", task(), id_=THIRD_ID, **MIGRATING)
     await node.at(1)
