@@ -9,6 +9,7 @@ from typing import Final
 from cluster.bench import (
     comparisons,
     consul,
+    disks,
     dispatches,
     finished_children,
     fleet,
@@ -73,6 +74,7 @@ PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     "history": history.measure_history,
     "dispatch": finished_children.measure_dispatch,
     "fleet": fleet.measure_fleet,
+    "disks": disks.measure_disks,
     "moves": moves.measure_moves,
 }
 PARTS_WITH_FLAGS: Final = ("scheduling", "agent", "liveness", "handovers", "overload")
@@ -117,6 +119,7 @@ parts (their modules in cluster/bench have the method):
   history     the disk that a million changes take, and the time to read them
   dispatch    what one more child costs a real agent that has run thousands
   fleet       5,000 connected agents at rest, in a failover, and reconnecting
+  disks       how long a replacement waits for its predecessor's disk
   moves       the gap when an only instance moves; needs root and Consul, only if named
   inventory   100,000 external nodes and their commands; needs root and Consul, only if named
 """

@@ -166,10 +166,11 @@ def agent_command(directory: Path, server: str, consul_url: str = "") -> list[st
     """Configure an agent that joins the RPC address `server`, and return its command."""
     assert is_in_box(), "Nomad runs only in the box"
     path = directory / "agent.hcl"
+    (port,) = take_free_ports(1)
     configuration = AGENT_CONFIGURATION.format(
         name="agent",
         directory=directory / "data",
-        port=take_free_ports(1)[0],
+        port=port,
         server=server,
         first_port=FIRST_TASK_PORT,
         last_port=FIRST_TASK_PORT + 3999,
@@ -177,6 +178,10 @@ def agent_command(directory: Path, server: str, consul_url: str = "") -> list[st
         denied="",
         client="",
         more="",
+    )
+    # Another agent copies a disk from this address.
+    configuration = configuration.replace(
+        'http = "127.0.0.1:1"', f'http = "127.0.0.1:{port}"'
     )
     if consul_url:
         configuration = with_consul(configuration, consul_url)

@@ -21,6 +21,7 @@ from cluster.bench import (
     command,
     comparisons,
     consul,
+    disks,
     dispatches,
     finished_children,
     fleet_probe,
@@ -360,6 +361,13 @@ def measure(monkeypatch, tmp_path):
         return {one["name"]: one["value"] for one in figures}
 
     return run
+
+
+@pytest.mark.release
+def test_the_copy_of_a_disk_is_measured(measure):
+    found = measure("disks", disks, QUICK={"few": disks.Disk("", 2, 10, 1 << 20)})
+
+    assert found["disks_few_this"] > 0
 
 
 @pytest.mark.release
