@@ -121,6 +121,25 @@ def test_a_file_with_a_hard_link_is_copied_unless_it_may_be_somebody_elses_secre
             copy(old)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="gives files to other users")
+@pytest.mark.parametrize(("user", "is_copied"), [(70, True), (0, False)])
+def test_a_link_in_the_shared_folder_takes_no_secret_of_the_agent_along(
+    old, user, is_copied
+):
+    os.chown(old / "web/local", 70, 70)
+    (old / "alloc/data").chmod(0o777)
+    private = old / "private"
+    private.touch(0o600)
+    os.chown(private, user, user)
+    (old / "alloc/data/hard").hardlink_to(private)
+
+    if is_copied:
+        assert "alloc/data/hard" in described(copy(old)[0])
+    else:
+        with pytest.raises(OSError, match="it has a hard link"):
+            copy(old)
+
+
 def test_a_folder_that_cannot_be_looked_up_is_not_taken_for_removed(old, monkeypatch):
     def lstat(path, **options):
         if str(path).endswith("web/local"):

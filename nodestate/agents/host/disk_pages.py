@@ -45,7 +45,7 @@ PARTIAL: Final = ".new"
 _CHANGED: Final = "the data has changed during the copy"
 _FOREIGN: Final = (
     "it has a hard link outside the disk, not all may read it, "
-    "and it does not belong to the owner of its folder"
+    "and it belongs to somebody else"
 )
 _PRIVATE: Final = Access(0o700)
 
@@ -253,6 +253,9 @@ class DiskReader:
         is_public = status.st_mode & stat.S_IROTH
         if status.st_nlink == 1 or is_public or status.st_uid == file.folder_user:
             return False
+        folders = (file.tree.root / task / "local" for task in self._tasks)
+        if any(x.exists() and x.lstat().st_uid == status.st_uid for x in folders):
+            return False  # it belongs to the user of a task
         if self._link_counts is None:
             files = (one.status for one in self._entries() if one.kind == "file")
             self._link_counts = Counter(x.st_ino for x in files if x.st_nlink > 1)
@@ -292,6 +295,8 @@ def _walk(tree: Tree, parts: Parts) -> Iterator[_Found]:
     if own is None:
         yield _Found(tree, parts, tree.root.lstat(), "left out")
         return
+    # Any task may link a file into a folder that all may write, such as `alloc/data`.
+    user = -1 if own.st_mode & stat.S_IWOTH else own.st_uid
     for batch in batched(names, NAMES_AT_ONCE_MAX, strict=False):
         with _naming(parts), tree.directory(parts) as directory:
             statuses = [os.lstat(name, dir_fd=directory) for name in batch]
@@ -299,7 +304,7 @@ def _walk(tree: Tree, parts: Parts) -> Iterator[_Found]:
             if stat.S_ISDIR(status.st_mode):
                 yield from _walk(tree, (*parts, name))
             elif stat.S_ISREG(status.st_mode):
-                yield _Found(tree, (*parts, name), status, "file", own.st_uid)
+                yield _Found(tree, (*parts, name), status, "file", user)
             elif stat.S_ISLNK(status.st_mode):
                 yield _Found(tree, (*parts, name), status, "link")
             else:
