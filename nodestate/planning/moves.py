@@ -115,7 +115,8 @@ def disk_lacks(state: State, disks: NodeDisks, now_ns: int) -> tuple[Missing, ..
     or whatever keeps its replacement from starting.
     """
     lacks = []
-    for (holder, heir), way in disks.ways:
+    for disk, way in disks.ways:
+        holder, heir = disk
         job = state.job(holder.job_key)
         group = job.group(holder.task_group) if job else None
         if job is None or group is None:
@@ -124,7 +125,9 @@ def disk_lacks(state: State, disks: NodeDisks, now_ns: int) -> tuple[Missing, ..
             missing = Missing(holder, Lack.NODE)
         elif way is Way.BLOCKED:
             missing = Missing(holder, Lack.RECEIVER)
-        elif heir is holder and not holder.is_terminal:
+        elif disk.is_being_copied:
+            missing = Missing(holder, Lack.START, heir)
+        elif not heir.is_terminal:
             missing = Missing(holder, Lack.STOP)
         else:
             found = _Judge(state, job, group, now_ns).lack(holder, heir)

@@ -305,10 +305,8 @@ def _is_left_behind(world, old, new):
     is_rerun = world.scene.is_batch and old.job_version < new.job_version
     if is_rerun and world.tasks[old.id] is Task.FAILED:
         return True
-    was_stopped = old.desired_description == StopReason.NOT_NEEDED and any(
-        one.stop and one.version > old.job_version
-        for one in world.state.versions_of(JOB)
-    )
+    later = (x for x in world.state.versions_of(JOB) if x.version > old.job_version)
+    was_stopped = any(one.stop for one in later)
     return was_stopped or _was_scaled_away_and_back(world, old)
 
 

@@ -4,7 +4,6 @@ The servers also tell the old node's agent for how long it must keep the disk.
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -14,10 +13,10 @@ from nodestate.errors import NodestateError, RpcError
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.state import State
 from nodestate.jobspec.features import DISK_MIGRATION, features_of
-from nodestate.model.allocation import COMPLETE, Allocation
+from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.disks import awaited_tasks, disk_holders
+from nodestate.planning.disks import Heirs, awaited_tasks, disk_holders
 from nodestate.server.api.call import HttpCall
 from nodestate.server.api.replies import NO_STORE, Reply
 from nodestate.server.api.request import check_region
@@ -139,47 +138,9 @@ def _silent_s(backend: Backend, node: Node) -> float:
 async def read_needed_disks(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/needed-disks`; needs the node's secret even if ACLs are off."""
     state = await _state_for_agent(call, call.decoded(NeededDisksAsked).secret_id)
-    key = call.node_key()
-    needed: list[Allocation] = []
-    for latest in _latest_successors(state, state.allocations_on(key)):
-        if awaited_tasks(state, latest):
-            needed += [latest, *disk_holders(state, latest)]
-        elif _may_be_replaced(state, latest):
-            needed.append(latest)
-            # It may have ended before its start, and then its replacement needs what it needed.
-            needed += disk_holders(state, latest) if latest.is_terminal else []
-    ids = sorted({one.id for one in needed if one.node_key == key})
+    heirs = Heirs(state)
+    ids = sorted(x.id for x in state.allocations_on(call.node_key()) if heirs.of(x))
     return call.json(NeededDisks(alloc_ids=tuple(ids)), headers=NO_STORE)
-
-
-def _latest_successors(
-    state: State, allocations: Iterable[Allocation]
-) -> Iterator[Allocation]:
-    """Yield the end of each chain of replacements that these allocations are part of, once."""
-    seen: set[str] = set()
-    for first in allocations:
-        one: Allocation | None = first
-        while one is not None and one.id not in seen:
-            seen.add(one.id)
-            if not one.next_allocation:
-                yield one
-            one = state.allocations.get(one.next_allocation)
-
-
-def _may_be_replaced(state: State, allocation: Allocation) -> bool:
-    """Say whether a later allocation may come, and copy a disk for this allocation's instance."""
-    job = state.job(allocation.job_key)
-    if job is None or job.stop or job.create_index != allocation.job_create_index:
-        return False
-    group = job.group(allocation.task_group)
-    if group is None or not group.ephemeral_disk.migrate:
-        return False
-    is_done = (
-        allocation.job_type.runs_to_completion
-        and allocation.client_status == COMPLETE
-        and not allocation.is_server_terminal
-    )
-    return allocation.is_instance_wanted and not is_done
 
 
 ROUTES: Final = (
