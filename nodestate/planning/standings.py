@@ -251,8 +251,9 @@ def _is_last_run(
         return stopped.is_successful
     policy, evaluation = group.reschedule_policy, inputs.evaluation
     has_attempts = policy is None or policy.attempts or policy.unlimited
+    # The evaluation of a dry run has no index, and stands for a new one.
     is_first_try = (
-        evaluation.create_index <= stopped.alloc_modify_index
+        0 < evaluation.create_index <= stopped.alloc_modify_index
         and evaluation.triggered_by != Trigger.QUEUED_ALLOCS
     )
     if not (has_attempts or is_first_try):

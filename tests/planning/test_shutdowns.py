@@ -30,10 +30,12 @@ from nodestate.model.versions import (
     LATEST_VERSION,
 )
 from nodestate.planning.deployments import view_deployment
+from nodestate.planning.forecast import dry_run
 from tests.build import SECOND_NS, group, job, new_state
 from tests.planning.clusters import roomy
 from tests.planning.rolling import Rolling, service, with_group
 from tests.planning.works import with_command
+from tests.steps import finish
 
 DEADLINE_NS, WAIT_NS = 60 * SECOND_NS, 600 * SECOND_NS
 DRAIN = DrainStrategy(deadline=DEADLINE_NS)
@@ -443,6 +445,8 @@ def test_batch_work_without_attempts_that_a_shutdown_stops_moves_only_if_there_i
     send_away(cluster, "alloc stop").rest().add(roomy(2)).rest()
 
     assert [one.node_key for one in cluster.live()] == [cluster.key(1)] * has_spare
+    later = finish(dry_run(cluster.state, cluster.job, cluster.index, cluster.now_ns))
+    assert not later.plan.placements
 
 
 def test_an_outgoing_allocation_outlasts_a_shutdown_if_its_drain_is_cancelled():
