@@ -46,6 +46,10 @@ class Unjudged(Referee):
     def fork(self):
         return self
 
+    def see_entry(self, *_): ...
+
+    def see_shutdown(self, *_): ...
+
     def see_plan(self, *_, **__): ...
 
     def see_start(self, *_): ...
@@ -87,7 +91,7 @@ class Ruling(World):
         for one in [one for one in plan.findings if one.step][:1]:
             self.apply(step_command(self.state, rule, one, self.now_ns, self._seed()))
 
-    def allocations(self):
+    def all_allocations(self):
         found = self.state.allocations.values()
         return sorted(found, key=lambda one: (one.name, one.create_time, home(one)))
 
@@ -124,7 +128,8 @@ def play(world, rng, count):
 def moved(world, log_length):
     other = restored(world, log_length)
     other.machines = world.machines.copy()
-    other.silent_since_ns = world.silent_since_ns.copy()
+    other.unheard_since_ns = world.unheard_since_ns.copy()
+    other.copies = world.copies.copy()
     other.tasks = world.tasks.copy()
     for blocked in other.evaluations(
         "blocked"

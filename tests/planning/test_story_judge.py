@@ -6,7 +6,7 @@ import pytest
 
 from nodestate.fsm import withholding
 from nodestate.fsm.shutdowns import stays
-from nodestate.planning import plan, standings
+from nodestate.planning import disks, plan, receivers, replacements, standings
 from nodestate.planning.reconciled import Reconciled
 from nodestate.planning.rollouts import Rollout
 from tests.planning.stories.judge import Promise
@@ -26,7 +26,7 @@ def nothing(*_, **__):
     ("scene", "story", "fault", "promise"),
     [
         pytest.param(
-            "service",
+            "jobs-service",
             ["A falls silent", "B falls silent", "A returns", "B is purged"],
             (withholding, "FOLLOW_NS", 2 * withholding.FOLLOW_NS),
             Promise.AT_REST,
@@ -82,11 +82,39 @@ def nothing(*_, **__):
             id="running batch work waits for no reboot",
         ),
         pytest.param(
-            "canary-purges",
+            "jobs-canary",
             ["the job is purged and run again"],
             (plan, "awaits_purge", lambda *_: False),
             Promise.PURGED,
             id="purged work runs on",
+        ),
+        pytest.param(
+            "nodes-migrate-plain",
+            ["A is drained", "[1] on A fails"],
+            (receivers, "disks_on", lambda *_: []),
+            Promise.HANDED_OVER,
+            id="a drain ends before the copy",
+        ),
+        pytest.param(
+            "migrate-moves",
+            ["A is drained by force", "the copy for [0] on B fails"],
+            (disks, "_back_to_holder", lambda _, one: iter([one] if one else [])),
+            Promise.WHOLE_DISK,
+            id="the holder is not found past a failed copy",
+        ),
+        pytest.param(
+            "nodes-migrate-mixed",
+            ["A is drained"],
+            (replacements, "is_copied", lambda *_, **__: True),
+            Promise.WHOLE_DISK,
+            id="a replacement goes where its disk cannot follow",
+        ),
+        pytest.param(
+            "migrate-changes",
+            ["A is drained", "the job is stopped"],
+            (disks, "_wants_disk", lambda *_: True),
+            Promise.DRAINED,
+            id="a drain waits for the disk of a stopped job",
         ),
     ],
 )

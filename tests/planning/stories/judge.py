@@ -514,11 +514,14 @@ def _awaits_boot(world, one):
     """
     if world.scene.is_batch and one.client_status == "failed":
         return False
-    if one.desired_description == StopReason.NODE_DOWN:
-        return False
     node = world.node(home(one))
-    is_awaited = node is not None and any(hold.wait for hold in node.holds or ())
-    return world.scene.is_sticky and is_awaited and not one.is_migrating
+    if node is None or not any(hold.wait for hold in node.holds or ()):
+        return False
+    holds = [x.create_index for x in node.events if x.message == "Node hold placed"]
+    is_lost = one.was_stopped_for(StopReason.NODE_DOWN)
+    if is_lost and one.alloc_modify_index < max(holds, default=0):
+        return False
+    return world.scene.is_sticky and not one.is_migrating
 
 
 def _check_deployment(world):

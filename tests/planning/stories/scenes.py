@@ -88,8 +88,8 @@ SILENCES = {
 }
 
 
-DEEP = {"service-plain", "migrate-plain", "batch-disconnects", "sticky-cut-off"}
-"""The scenes of nodes that every test run plays in full: one for each group, with each silence."""
+DEEP = {"service-plain", "migrate-plain", "sticky-disconnects", "batch-cut-off"}
+"""The scenes of nodes that are played in full without `--release` too: one for each group."""
 
 
 def _of_nodes(name, **fields):
