@@ -54,13 +54,25 @@ def with_firm_marks(
     return [*events.values(), *stops]
 
 
-def _must_stop(state: State, node: Node, one: Allocation) -> bool:
-    """Say whether the allocation must stop now, if its mark is firm.
+def decide_restart(state: State, key: NodeKey, entry: AppliedEntry) -> list[Event]:
+    """Stop the allocations with firm marks on a node whose agent has started.
 
-    An outgoing allocation is not sent away yet: it stays if its drain is cancelled.
+    The last agent may have ended without a hold, and its tasks with it.
     """
+    if state.version < FIRM_MARKS_VERSION or has_wait(state.nodes[key]):
+        return []
+    return [_decide_move(x, entry) for x in state.allocations_on(key) if _is_leaving(x)]
+
+
+def _must_stop(state: State, node: Node, one: Allocation) -> bool:
+    """Say whether the allocation must stop now, if its mark is firm."""
     if state.version < FIRM_MARKS_VERSION or hold_of(node, SHUTDOWN) is None:
         return False
+    return _is_leaving(one)
+
+
+def _is_leaving(one: Allocation) -> bool:
+    # An outgoing allocation is not sent away yet: it stays if its drain is cancelled.
     return one.is_migrating and not (one.is_terminal or one.is_outgoing)
 
 

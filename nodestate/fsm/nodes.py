@@ -14,6 +14,7 @@ from nodestate.fsm.admissions import decide_admit
 from nodestate.fsm.applied_meta import decide_keep_applied
 from nodestate.fsm.disconnects import decide_register_again, decide_silence, is_retired
 from nodestate.fsm.evaluations import AppliedEntry, decide_node_evaluations
+from nodestate.fsm.firm_marks import decide_restart
 from nodestate.fsm.join_tokens import decide_join, refuse_join, refuse_other_pool
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.node_pools import decide_pool_of_node
@@ -235,6 +236,9 @@ def decide_register(
         events += _decide_services_again(state, key, node.status, entry)
     if known is not None and known.is_silent and not node.is_silent:
         events += decide_take_back(state, key, node, entry)
+    if known is not None and sent.status is NodeStatus.INITIALIZING:
+        # Last, since a stop replaces what the other events have written of an allocation.
+        events += decide_restart(state, key, entry)
     return events
 
 

@@ -23,7 +23,6 @@ from nodestate.fsm.registry import decides
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     LOST,
-    PENDING,
     RUNNING,
     STOP,
     Allocation,
@@ -116,19 +115,22 @@ def with_waits(
 
 
 def _overtaken_heir(state: State, one: Allocation) -> Allocation | None:
-    """Return the pending replacement of batch work that has finished after all.
+    """Return the replacement that waits for the `migrate` disk of work which has finished after all.
 
-    A replacement may be pending for minutes without a `waits_for`, as for a silent node's disk.
+    Such a replacement waits up to two minutes for a silent node, without a `waits_for`.
     """
     if not one.next_allocation or state.version < AWAITED_DISKS_VERSION:
         return None
-    if not is_work_over(state, one):
+    job = state.job_of(one) if is_work_over(state, one) else None
+    group = job.group(one.task_group) if job else None
+    if group is None or not group.ephemeral_disk.migrate:
         return None
     heir = one
     for _ in range(EARLIER_RUNS_MAX):
         heir = state.allocations.get(heir.next_allocation, heir)
-    is_pending = heir.client_status == PENDING and not heir.is_terminal
-    return heir if is_pending and heir.version_key == one.version_key else None
+    has_begun = any(x.started_at.ns for x in (heir.task_states or {}).values())
+    is_waiting = not (heir.is_terminal or has_begun)
+    return heir if is_waiting and heir.version_key == one.version_key else None
 
 
 def _with_updated_wait(

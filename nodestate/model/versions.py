@@ -204,11 +204,11 @@ STRICT_JOBS_VERSION: Final = 13
 DRAINED_SHUTDOWNS_VERSION: Final = 13
 """Only in this version, a shutdown has no wait if all of the node's work is marked to leave."""
 FIRM_MARKS_VERSION: Final = 14
-"""During a shutdown, work that a drain or `alloc stop` sends away is stopped at once. A shutdown
-with a wait of zero drains its node like any other drain."""
+"""During a shutdown, and at an agent's start, work that a drain or `alloc stop` has sent away is
+stopped at once. A shutdown with a wait of zero drains its node like any other drain."""
 AWAITED_DISKS_VERSION: Final = 14
 """A drain is not completed for a deadline that has been extended since: it may wait for a disk. A
-pending replacement, which may wait for a disk too, is stopped if its batch work finishes."""
+replacement that waits for a disk is stopped if its batch work finishes."""
 LATEST_VERSION: Final = 14
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 13

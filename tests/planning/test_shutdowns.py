@@ -604,3 +604,20 @@ def test_work_that_finishes_during_a_shutdown_needs_no_evaluation(kind):
         cluster.register(with_command(work(kind, **STICKY))).rest()
 
     assert not cluster.report(cluster.old, client_status="complete").pending()
+
+
+@pytest.mark.parametrize("version", [FIRM_MARKS_VERSION - 1, FIRM_MARKS_VERSION])
+def test_an_agent_that_starts_after_a_crash_finds_drained_work_stopped(version):
+    cluster = Rebooting(work(), has_spare=False, version=version)
+
+    send_away(cluster, "drain").add(roomy(0, status=NodeStatus.INITIALIZING))
+
+    assert bool(cluster.kept_ids()) is (version < FIRM_MARKS_VERSION)
+
+
+def test_an_agent_that_starts_after_a_shutdown_keeps_the_work_that_found_no_room():
+    cluster = Rebooting(work(), has_spare=False).shut_down().go_down()
+
+    cluster.add(roomy(0, status=NodeStatus.INITIALIZING)).boot()
+
+    assert cluster.kept_ids() == cluster.ids
