@@ -29,6 +29,7 @@ FROM_AGENTS = {
     "model.allocation:TASK_LOST": "The allocation was lost before the task was done",
     "model.allocation:TIMED_OUT": "allocation exceeded max_run_duration",
     "model.allocation:CUT_SHORT": "Tasks were killed before their work was done",
+    "model.allocation:STARTS_EMPTY": "Starting with an empty disk: ",
     "errors:NOT_OFFERED": "needs Nomad's agent; this node has nodestate's",
     "wire.disk_faults:REMOVED": "its data has been removed",
     "wire.disk_faults:REMOVED_IN_PART": "its data has been removed in part",

@@ -63,6 +63,8 @@ TASK_EVENTS_MAX: Final = 10
 TASK_CUT_OFF: Final = "No server was reached for stop_after_client_disconnect"
 TASK_LOST: Final = "The allocation was lost before the task was done"
 """With these two messages our agent fails healthy tasks, so that the servers replace the tasks."""
+STARTS_EMPTY: Final = "Starting with an empty disk: "
+"""How our agent's task event begins if a `migrate` disk cannot come; the reason follows."""
 FAILED_CHECK: Final = "healthcheck: "
 """How the reason of a restart by `check_restart` begins."""
 _ON_PURPOSE: Final = frozenset({"Killing", "Restart Signaled"})

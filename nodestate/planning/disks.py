@@ -15,7 +15,13 @@ from nodestate.fsm.ends import is_work_over
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.jobspec.features import DISK_MIGRATION, features_of
-from nodestate.model.allocation import COMPLETE, FAILED, Allocation, has_attempts_left
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    STARTS_EMPTY,
+    Allocation,
+    has_attempts_left,
+)
 from nodestate.model.job import POSTSTOP, Job, TaskGroup
 from nodestate.model.node import Node, NodeKey
 
@@ -111,6 +117,43 @@ def disks_on(state: State, key: NodeKey) -> list[Disk]:
     heirs = Heirs(state)
     found = ((one, heirs.of(one)) for one in state.allocations_on(key))
     return [Disk(one, heir) for one, heir in found if heir and _has_run(one)]
+
+
+def disks_left_on(state: State, key: NodeKey, *, has_acls: bool) -> list[Disk]:
+    """Return the node's `migrate` disks without which a replacement has started elsewhere.
+
+    Nomad's agent does not say if its copy has failed, and a task's events say so only for a while.
+    """
+    node = state.node(key)
+    if node is None or not node.has_real_agent:
+        return []
+    left = []
+    for holder in state.allocations_on(key):
+        if not (holder.next_allocation and _has_run(holder) and holder.is_terminal):
+            continue
+        heir = _first_to_run_after(state, holder)
+        target = state.node(heir.node_key) if heir else None
+        if heir is None or target is None or target is node:
+            continue
+        job = state.job(heir.job_key)
+        if job is None or job.stop or not _migrating_group(state.job_of(heir), heir):
+            continue
+        events = (
+            x for task in (heir.task_states or {}).values() for x in task.events or ()
+        )
+        is_empty = any(x.display_message.startswith(STARTS_EMPTY) for x in events)
+        if is_empty or not is_copied(node, target, has_acls=has_acls):
+            left.append(Disk(holder, heir))
+    return left
+
+
+def _first_to_run_after(state: State, one: Allocation) -> Allocation | None:
+    for _ in range(len(state.allocations)):
+        successor = state.allocations.get(one.next_allocation)
+        if successor is None or _has_run(successor):
+            return successor
+        one = successor
+    return None
 
 
 class Heirs:

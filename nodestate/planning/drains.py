@@ -408,12 +408,14 @@ class DrainView(NamedTuple):
             if not (group.job_type.is_daemon or group.waits is Waits.IGNORED)
         )
 
-    @property
-    def is_handing_over(self) -> bool:
-        """Say whether a disk is being copied from the node, or is about to be."""
-        passing = [Lack.SCHEDULER, Lack.START, Lack.FAILED]
-        if self.is_draining:
-            passing.append(Lack.STOP)
+    def is_handing_over(self, *, is_for_good: bool) -> bool:
+        """Say whether an agent that shuts down should stay for a disk that is to be copied.
+
+        A node that goes for good stays for as long as its drain waits for a disk, even without room.
+        """
+        if is_for_good and self.is_draining and self.awaits_disks:
+            return True
+        passing = (Lack.SCHEDULER, Lack.START, Lack.FAILED)
         return any(one.lack in passing for one in self.disks)
 
     @property

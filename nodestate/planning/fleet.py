@@ -234,6 +234,8 @@ class Survey:
         self._partition = _Partition(self._standing_of, _findings_of)
         self._failures: dict[Hashable, AllocMetric] = {}
         self._failed_at = (-1, -1)
+        self._samples: dict[Hashable, list[NodeKey]] = {}
+        self._sampled_at = -1
 
     def check(self, key: NodeKey, node: Node) -> Steps[NodeCheck]:
         check = self.checks.get(key)
@@ -255,6 +257,15 @@ class Survey:
         if indexes != self._failed_at or len(self._failures) >= FAILURES_KEPT_MAX:
             self._failed_at, self._failures = indexes, {}
         return self._failures
+
+    def samples(self, state: State) -> dict[Hashable, list[NodeKey]]:
+        """Return the cached results of searches that depend only on this state's nodes.
+
+        The caller adds its own results, of which there are only a few kinds.
+        """
+        if (index := state.table_index(NODES)) != self._sampled_at:
+            self._sampled_at, self._samples = index, {}
+        return self._samples
 
     def _standing_of(self, key: NodeKey, node: Node) -> Steps[_Standing | None]:
         if not (self._job.is_for(node) and is_ready(node)):

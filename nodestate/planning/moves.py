@@ -52,6 +52,7 @@ class Lack(StrEnum):
     STOP = "stop"
     RECEIVER = "receiver"
     NODE = "node"
+    EMPTY = "empty"
 
 
 class Missing(NamedTuple):
@@ -112,7 +113,8 @@ def disk_lacks(state: State, disks: NodeDisks, now_ns: int) -> tuple[Missing, ..
     """Return what each `migrate` disk of a node lacks to be in use on another node.
 
     That is a `NODE` that meets its constraints, an eligible `RECEIVER`, the `STOP` of its holder,
-    or whatever keeps its replacement from starting.
+    or whatever keeps its replacement from starting. With `EMPTY`, the replacement has started
+    without the disk.
     """
     lacks = []
     for disk, way in disks.ways:
@@ -123,6 +125,10 @@ def disk_lacks(state: State, disks: NodeDisks, now_ns: int) -> tuple[Missing, ..
             continue
         if way is Way.NONE:
             missing = Missing(holder, Lack.NODE)
+        elif way is Way.MISSED:
+            missing = Missing(holder, Lack.EMPTY, heir)
+        elif way is Way.GIVEN_UP:
+            missing = Missing(holder, Lack.GIVEN_UP, heir)
         elif way is Way.BLOCKED:
             missing = Missing(holder, Lack.RECEIVER)
         elif disk.is_being_copied:

@@ -8,13 +8,13 @@ from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import needs_consul
 from nodestate.jobspec.constraints import asks_distinct_hosts
-from nodestate.model.allocation import Allocation
+from nodestate.model.allocation import FAILED, Allocation, has_attempts_left
 from nodestate.model.conditions import PASSING_REASONS
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.steps import STEP_RECORDS, Steps
-from nodestate.planning.disks import Disk, copy_method, disks_on
-from nodestate.planning.fleet import FleetCache, is_ready
+from nodestate.planning.disks import Disk, copy_method, disks_left_on, disks_on
+from nodestate.planning.fleet import FleetCache, Survey, is_ready
 from nodestate.planning.ranking import Conditions
 
 
@@ -28,6 +28,10 @@ class Way(Enum):
     NONE = auto()
     """No other node, open or not, meets the group's constraints; or the disk waits for its node
     to return from a shutdown."""
+    GIVEN_UP = auto()
+    """The instance has failed, and is not rescheduled, so no copy can begin."""
+    MISSED = auto()
+    """The replacement has started without the disk."""
 
 
 class NodeDisks(NamedTuple):
@@ -40,14 +44,14 @@ class NodeDisks(NamedTuple):
     @property
     def awaited(self) -> list[Disk]:
         """Return the disks without whose copy a drain is not complete, until its deadline."""
-        return [disk for disk, way in self.ways if way is not Way.NONE]
+        return [disk for disk, way in self.ways if way in (Way.OPEN, Way.BLOCKED)]
 
 
 NO_DISKS: Final = NodeDisks()
 
 
 class Receivers:
-    """Judges the disks of nodes for one pass, and searches the fleet once for each group.
+    """Judges the disks of nodes for one pass. `fleet` keeps its searches until a node changes.
 
     The state may change between steps; results are not renewed then.
     """
@@ -55,7 +59,7 @@ class Receivers:
     def __init__(self, state: State, fleet: FleetCache) -> None:
         self._state = state
         self._fleet = fleet
-        self._found: dict[Hashable, list[NodeKey]] = {}
+        self._found: dict[Hashable, dict[Hashable, list[NodeKey]]] = {}
 
     def judge(self, key: NodeKey) -> Steps[NodeDisks]:
         disks = disks_on(self._state, key)
@@ -71,11 +75,20 @@ class Receivers:
         held = (one.id for one in blocked if not (one.is_terminal or node.is_silent))
         return NodeDisks(ways, frozenset(held))
 
+    def judge_all(self, key: NodeKey) -> Steps[NodeDisks]:
+        """Like `judge`, with the disks that are no longer awaited although nobody has copied them."""
+        disks = yield from self.judge(key)
+        has_acls = self._fleet.has_acls(self._state)
+        left = disks_left_on(self._state, key, has_acls=has_acls)
+        return disks._replace(ways=[*disks.ways, *((one, Way.MISSED) for one in left)])
+
     def _way(self, source: Node, disk: Disk) -> Steps[Way]:
         if stays(self._state, disk.holder):
             return Way.NONE
         if disk.is_being_copied:
             return Way.OPEN
+        if _is_given_up(self._state, disk.heir):
+            return Way.GIVEN_UP
         has_acls = self._fleet.has_acls(self._state)
         method = copy_method(source, has_acls=has_acls)
 
@@ -92,20 +105,12 @@ class Receivers:
         self, holder: Allocation, name: Hashable, is_wanted: Callable[[Node], bool]
     ) -> Steps[bool]:
         """Say whether a wanted node other than the holder's fits; `name` stands for `is_wanted`."""
-        job = self._state.job(holder.job_key)
+        state = self._state
+        job = state.job(holder.job_key)
         group = job.group(holder.task_group) if job else None
         if job is None or group is None:
             return False
-        question = job.key, group.name, name
-        if question not in self._found:
-            self._found[question] = yield from self._two_fitting(job, group, is_wanted)
-        return any(key != holder.node_key for key in self._found[question])
-
-    def _two_fitting(
-        self, job: Job, group: TaskGroup, is_wanted: Callable[[Node], bool]
-    ) -> Steps[list[NodeKey]]:
-        """Return up to two wanted nodes that meet the constraints: one is not any holder's own."""
-        state, fleet = self._state, self._fleet
+        fleet = self._fleet
         has_consul = needs_consul(job, group) and (
             yield from fleet.has_consul(state, job)
         )
@@ -113,20 +118,57 @@ class Receivers:
             job, group, requires_consul=has_consul, is_early=state.is_early(job)
         )
         survey = fleet.survey(job, conditions)
+        if _is_apart(job, group):  # the answer depends on allocations too
+            found = self._found.setdefault((job.key, group.name), {})
+        else:
+            found = survey.samples(state)
+        question = name, fleet.has_acls(state)
+        if question not in found:
+            found[question] = yield from self._two_fitting(
+                survey, job, group, is_wanted
+            )
+        return any(key != holder.node_key for key in found[question])
+
+    def _two_fitting(
+        self,
+        survey: Survey,
+        job: Job,
+        group: TaskGroup,
+        is_wanted: Callable[[Node], bool],
+    ) -> Steps[list[NodeKey]]:
+        """Return up to two wanted nodes that meet the constraints: one is not any holder's own."""
         keys: list[NodeKey] = []
-        for count, (key, node) in enumerate(state.ordinary_nodes.copy().items(), 1):
+        for count, (key, node) in enumerate(
+            self._state.ordinary_nodes.copy().items(), 1
+        ):
             if count % STEP_RECORDS == 0:
                 yield
             if not (job.is_for(node) and is_wanted(node)):
                 continue
-            refusal = (yield from survey.check(key, node)).refusal
-            if refusal in (None, *PASSING_REASONS) and not _is_taken(
-                state, key, job, group
-            ):
+            fits = (yield from survey.check(key, node)).refusal in (
+                None,
+                *PASSING_REASONS,
+            )
+            if fits and not _is_taken(self._state, key, job, group):
                 keys.append(key)
                 if len(keys) == 2:
                     break
         return keys
+
+
+def _is_apart(job: Job, group: TaskGroup) -> bool:
+    return asks_distinct_hosts(job.constraints) or asks_distinct_hosts(
+        group.constraints
+    )
+
+
+def _is_given_up(state: State, heir: Allocation) -> bool:
+    if heir.client_status != FAILED or heir.is_server_terminal:
+        return False
+    job = state.job(heir.job_key)
+    group = job.group(heir.task_group) if job else None
+    policy = group.reschedule_policy if group else None
+    return not has_attempts_left(policy, heir, heir.modify_time)
 
 
 def _is_taken(state: State, key: NodeKey, job: Job, group: TaskGroup) -> bool:
@@ -134,9 +176,9 @@ def _is_taken(state: State, key: NodeKey, job: Job, group: TaskGroup) -> bool:
 
     `distinct_property` is not looked at, and so counts as a lack of room.
     """
-    is_alone_in_job = asks_distinct_hosts(job.constraints)
-    if not (is_alone_in_job or asks_distinct_hosts(group.constraints)):
+    if not _is_apart(job, group):
         return False
+    is_alone_in_job = asks_distinct_hosts(job.constraints)
     return any(
         one.job_key == job.key and (is_alone_in_job or one.task_group == group.name)
         for one in state.allocations_on(key)

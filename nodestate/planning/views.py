@@ -47,6 +47,7 @@ class JobView(State):
         self.ordinary_nodes = self.nodes
         self.ordinary_keys = self.node_keys
         self.settings = state.settings.copy()
+        self._has_tokens = state.has_tokens
         self.node_pools = state.node_pools.copy()
         job = state.job(key)
         keys = [key, job.parent_key] if job else []
@@ -103,6 +104,11 @@ class JobView(State):
             usage = {key: self._usage.get(key, NO_USAGE)}
             State.usage_by_node.update(usage, id_, after, before)  # undoes the write
             self._earlier_usage[key] = usage.get(key, NO_USAGE)
+
+    @property
+    @override
+    def has_tokens(self) -> bool:
+        return self._has_tokens
 
     @override
     def open_evaluations_of(self, key: JobKey) -> list[Evaluation]:

@@ -563,7 +563,8 @@ class MissingShown(Record, frozen=True, kw_only=True):
     gets only `lacks` and the node.
 
     A `migrate` disk may also lack the `stop` of its allocation, an eligible `receiver`, or any
-    other `node` that it could go to. Its replacement's `start` includes the copy.
+    other `node` that it could go to. Its replacement's `start` includes the copy. With `empty`,
+    the replacement has started without the disk.
     """
 
     name: str = ""

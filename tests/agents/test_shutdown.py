@@ -330,7 +330,9 @@ async def test_the_last_log_line_names_the_work_that_waits_for_the_node(node):
 
     assert line["allocations"] == "db.main[0] (a sticky disk)"
     assert line["wait"] == "10m0s"
-    assert line["to_move_now"] == f"nodestate node drain -enable -yes {node.id}"
+    assert (
+        line["to_move_without_data"] == f"nodestate node drain -enable -yes {node.id}"
+    )
 
 
 @virtual
@@ -367,4 +369,69 @@ async def test_the_log_names_no_waiting_work_if_none_waits(node, why):
         node.agent.is_leaving.set()
     await node.at(10)
 
-    assert "to_move_now" not in await last_log_line(node)
+    assert "to_move_without_data" not in await last_log_line(node)
+
+
+# Handing disks over
+
+
+async def going_for_good(node, how="no wait"):
+    """Run a task with a `migrate` disk, and tell the agent at second 10 to go for good."""
+    spec = replace(node.machine.spec, reboot_wait_s=0 if how == "no wait" else 600)
+    node.start(keeps_tasks=False, spec=spec)
+    node.add(
+        "service",
+        task(),
+        fields={"Name": "db.main[0]"},
+        EphemeralDisk={"Migrate": True},
+    )
+    await node.at(10)
+    if how == "leaving":
+        node.agent.is_leaving.set()
+    node.told_to_stop.set()
+
+
+@pytest.mark.parametrize("how", ["no wait", "leaving"])
+@pytest.mark.parametrize("is_copied", [True, False])
+@virtual
+async def test_a_node_that_goes_for_good_drains_and_names_the_disks_that_stay(
+    node, how, is_copied
+):
+    await going_for_good(node, how)
+    await node.at(100)
+    assert (node.cluster.shutdowns[0], node.cluster.wait_ns) == (60 * 10**9, 0)
+    assert not node.times("stop")
+
+    node.cluster.needed_ids = [] if is_copied else [ALLOCATION_ID]
+    node.cluster.shutdown_answer = False
+    with capture_logs() as logs:
+        await node.running
+
+    lost = [
+        x["allocations"] for x in logs if x["event"].startswith("disks not handed over")
+    ]
+    assert lost == ([] if is_copied else ["db.main[0]"])
+
+
+@pytest.mark.parametrize(
+    ("answer", "from_s", "stop_s"),
+    [
+        (True, 0, 670),
+        (ResponseError(503, "No cluster leader"), 15, 670),
+        (ResponseError(404, "node not found"), 15, 15),
+        (ResponseError(503, "No cluster leader"), 0, 20),
+    ],
+    ids=["slow copy", "outage", "purged", "no server from the start"],
+)
+@virtual
+async def test_a_handover_that_has_begun_outlasts_an_outage_up_to_its_limit(
+    node, answer, from_s, stop_s
+):
+    node.cluster.shutdown_answer = True if from_s else answer
+    await going_for_good(node)
+    await node.at(max(from_s, 10))
+    node.cluster.shutdown_answer = answer
+
+    await node.running
+
+    assert node.times("stop") == [pytest.approx(stop_s, abs=11)]

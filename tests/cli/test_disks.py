@@ -5,6 +5,9 @@ import io
 
 import pytest
 
+from nodestate.model.command import SetHold
+from nodestate.model.holds import SHUTDOWN
+from nodestate.model.node_id import key_of_id
 from tests.build import NOMADS_AGENT, OWN_AGENT
 from tests.cli.conftest import run_at
 from tests.cli.rolled import Fleet
@@ -93,8 +96,10 @@ async def test_a_roll_without_a_deadline_stops_before_work_that_would_never_leav
     await fleet.add("b", Attributes=NOMADS_AGENT)
     fleet.fate = lambda _: "healthy"
 
-    ran = await fleet.roll("a")
+    planned, ran = await fleet.roll("a", "-plan"), await fleet.roll("a")
+    assert (planned.code, "a: Only a deadline moves" in planned.out) == (1, True)
     assert "a cannot be drained. Only a deadline moves" in ran.err
+    assert "or give -deadline" in (await fleet.roll("a", "-ignore-room")).err
 
     assert (await fleet.roll("a", "-deadline", "10s")).code == 0
 
@@ -119,3 +124,19 @@ async def test_a_roll_with_ignore_room_still_waits_for_a_copy(fleet):
 
     assert (ran.code, fleet.rebooted) == (1, [])
     assert "1 disk yet to be copied" in ran.err
+
+
+async def test_a_drain_of_a_node_that_has_shut_down_warns_that_the_data_stays_behind(
+    fleet,
+):
+    await fleet.add("b", Attributes=OWN_AGENT)
+    fleet._do(
+        SetHold, key=key_of_id(fleet.node("a").id), owner=SHUTDOWN, wait_ns=10**12
+    )
+    fleet.set_status("a", "down")
+
+    plan = await typed(fleet, "node drain -plan a")
+    ran = await typed(fleet, "node drain -enable -yes -detach a")
+
+    assert ("leave the data" in plan.out, NOT_COPIED in plan.err) == (True, True)
+    assert "Warning: Data left behind: db.grp[0]" in ran.err

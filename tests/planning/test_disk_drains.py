@@ -9,7 +9,7 @@ from nodestate.model.allocation import (
     TaskEvent,
     TaskState,
 )
-from nodestate.model.command import MarkAllocations, SetHold
+from nodestate.model.command import SetHold
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.job import Constraint, EphemeralDisk
 from nodestate.model.node import DrainStrategy, NodeStatus
@@ -19,6 +19,7 @@ from nodestate.planning.disks import disk_holders, disks_on
 from nodestate.planning.drains import view_drain
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
+from nodestate.planning.moves import disk_lacks
 from nodestate.planning.preview import DrainSimulation, private_copy
 from nodestate.planning.receivers import Receivers
 from tests.build import NOMADS_AGENT, OWN_AGENT, new_state
@@ -70,7 +71,13 @@ class Copying(Doubting):
         return self.report(*self.live(), client_status="running", **fields).rest()
 
     def disks(self, **fleet):
-        return finish(Receivers(self.state, FleetCache(**fleet)).judge(self.key(0)))
+        return finish(Receivers(self.state, FleetCache(**fleet)).judge_all(self.key(0)))
+
+    def lacks(self):
+        return [one.lack for one in disk_lacks(self.state, self.disks(), self.now_ns)]
+
+    def fail_after_start(self):
+        return self.report(*self.live(), client_status="failed").rest()
 
     def view(self):
         return view_drain(self.state, self.key(0), self.now_ns, disks=self.disks())
@@ -205,7 +212,55 @@ def test_a_drain_waits_for_the_disk_of_batch_work_only_if_the_work_runs_again(
     )
 
 
+def test_a_drain_waits_for_no_copy_of_a_service_that_is_not_rescheduled():
+    policy = {"Attempts": 0, "Unlimited": False}
+    cluster = Copying(machine(1), wanted=job(ReschedulePolicy=policy, **MIGRATE))
+
+    assert not cluster.fail_after_start().drain(0).rest().node.is_draining
+    assert cluster.lacks() == ["given_up"]
+
+
+@pytest.mark.parametrize(
+    ("other", "message", "lacks"),
+    [
+        (OWN_AGENT, "Copied 5 bytes", []),
+        (OWN_AGENT, "Starting with an empty disk: the node has been silent", ["empty"]),
+        (NOMADS_AGENT, "", ["empty"]),
+    ],
+)
+def test_a_disk_without_which_the_replacement_has_started_is_still_named(
+    other, message, lacks
+):
+    cluster = Copying(machine(1, other)).drain(0, -1).rest()
+    task = replace(STARTED["app"], events=(TaskEvent(display_message=message),))
+
+    cluster.report(*cluster.live(), client_status="running", task_states={"app": task})
+
+    assert (cluster.lacks(), cluster.disks().awaited) == (lacks, [])
+    assert cluster.deregister().lacks() == []
+
+
+def test_the_search_for_a_receiver_is_not_repeated_until_a_node_changes(monkeypatch):
+    cluster, fleet = Copying(machine(1, NOMADS_AGENT)), FleetCache()
+
+    def held_ids():
+        return finish(Receivers(cluster.state, fleet).judge(cluster.key(0))).held_ids
+
+    assert held_ids()
+    with monkeypatch.context() as patch:
+        patch.delattr(Receivers, "_two_fitting")
+        assert held_ids()
+    cluster.add(machine(2))
+    assert not held_ids()
+
+
 # Agents that cannot copy
+
+
+def test_a_drain_moves_a_disk_between_nomads_agents_by_default():
+    cluster = Copying(machine(1, NOMADS_AGENT), attributes=NOMADS_AGENT).drain(0).rest()
+
+    assert [home(one) for one in cluster.live()] == [1]
 
 
 @pytest.mark.parametrize(
@@ -347,6 +402,21 @@ def test_batch_work_that_has_finished_stops_the_replacement_that_waits_for_its_d
     assert bool(cluster.live()) is (version < AWAITED_DISKS_VERSION)
 
 
+@pytest.mark.parametrize(("fields", "states"), [({}, None), (MIGRATE, STARTED)])
+def test_batch_work_that_has_finished_stops_no_replacement_that_may_have_begun(
+    fields, states
+):
+    """Killed work would show as `complete`."""
+    cluster = Copying(machine(1), wanted=job("batch", **fields)).lose(0).rest()
+    cluster.report(*cluster.live(), client_status="pending", task_states=states)
+
+    done = TaskState(state="dead", events=(TaskEvent(type="Terminated"),))
+    cluster.set_status(0, NodeStatus.READY)
+    cluster.report(cluster.old, client_status="complete", task_states={"app": done})
+
+    assert cluster.live()
+
+
 # Garbage collection, and shutdowns
 
 
@@ -375,11 +445,17 @@ def test_only_a_shutdown_for_good_hands_the_disk_over(wait_s, version, is_handed
     assert [home(one) for one in cluster.live()] == [int(is_handed_over)]
 
 
-def test_an_agent_that_goes_for_good_is_told_to_stay_until_its_disk_has_arrived():
-    cluster = Copying(machine(1), wanted=job(Migrate={"MaxParallel": 0}, **MIGRATE))
+@pytest.mark.parametrize("is_for_good", [True, False])
+@pytest.mark.parametrize("other", [machine(1, cpu=FULL), machine(1, NOMADS_AGENT)])
+def test_only_an_agent_that_goes_for_good_stays_for_a_disk_that_has_nowhere_to_go(
+    other, is_for_good
+):
+    cluster = Copying(other).drain(0).rest()
 
-    assert cluster.drain(0).rest().view().is_handing_over
-    assert (
-        cluster.do(MarkAllocations, ids=(cluster.old_id,)).rest().view().is_handing_over
-    )
-    assert not Copying(machine(1, cpu=FULL)).drain(0).rest().view().is_handing_over
+    assert cluster.view().is_handing_over(is_for_good=is_for_good) is is_for_good
+
+
+def test_an_agent_stays_for_a_copy_that_is_under_way():
+    cluster = Copying(machine(1)).drain(0).rest()
+
+    assert cluster.view().is_handing_over(is_for_good=False)

@@ -24,6 +24,7 @@ from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError, is_temporary, system_reason
+from nodestate.model.allocation import STARTS_EMPTY
 from nodestate.wire import disk_faults
 from nodestate.wire.disk_faults import SILENCE_S_MAX, is_among
 from nodestate.wire.nodes import DiskPage
@@ -191,7 +192,7 @@ async def fetch_disk(
         try:
             note(await _try_once(writer, pages, take_over))
         except _NoDataError as error:
-            note(f"Starting with an empty disk: {error}")
+            note(f"{STARTS_EMPTY}{error}")
         except (NodestateError, OSError, ValueError, OverflowError) as error:
             # Leave room in the event for the advice.
             reason = reason_of(error)[: tasks.MESSAGE_CHARACTERS_MAX * 3 // 4]

@@ -193,13 +193,8 @@ class HostAgent:
                     with suppress(TimeoutError):  # the agent may only just have started
                         async with asyncio.timeout(RESUME_S_MAX):
                             await self._has_resumed.wait()
-                running = [self.allocations[id_].record for id_ in self._running]
-                is_node = (self._registered or self._running) and not is_leaving
-                if is_node and not keeps_tasks and self._hold.must_drain(running):
-                    await self._hold.drain(running)
-                elif is_node and not keeps_tasks:
-                    closing = self._group.create_task(self._hold.place())
-                    serving.add_done_callback(lambda _: closing.cancel())
+                if (self._registered or self._running) and not keeps_tasks:
+                    await self._announce_end(serving, is_leaving=is_leaving)
                 if keeps_tasks:
                     await self._until_disk_answers()
                 self._is_ending = True
@@ -228,6 +223,27 @@ class HostAgent:
         if not (self._agent.is_removed or self._agent.is_suspected_twin):
             self._hold.log_waiting(one.record for one in self.allocations.values())
 
+    async def _announce_end(
+        self, serving: asyncio.Task[None], *, is_leaving: bool
+    ) -> None:
+        """Close the node before its tasks stop, and drain it if the flags or its disks ask for that.
+
+        A node that leaves the cluster does so only to hand its disks over.
+        """
+        hold = self._hold
+        running = (self.allocations[id_].record for id_ in self._running)
+        hold.plan_handover(running, is_leaving=is_leaving)
+        if hold.hands_over:
+            await hold.drain()
+            await hold.log_lost_disks([x.record for x in self.allocations.values()])
+        elif is_leaving:
+            return
+        elif self._machine.spec.drain_deadline_s:
+            await hold.drain()
+        else:
+            closing = self._group.create_task(hold.place())
+            serving.add_done_callback(lambda _: closing.cancel())
+
     async def _until_disk_answers(self) -> None:
         """Wait until the disk takes a write, before the agent ends.
 
@@ -242,9 +258,14 @@ class HostAgent:
     async def _until_disks_are_copied(self, *, keeps_tasks: bool) -> None:
         """Stay while other nodes copy disks from here: a deadline may end a drain before them.
 
-        An agent that keeps its tasks is about to be back, and the copies go on then.
+        An agent that keeps its tasks is about to be back, and the copies go on then. After a
+        handover, the agent has waited already.
         """
-        if keeps_tasks or not self._collector.is_lending():
+        if (
+            keeps_tasks
+            or self._hold.is_handing_over
+            or not self._collector.is_lending()
+        ):
             return
         log.info("the agent ends when its disks have been copied")
         systemd.extend_timeout(LENDING_S_MAX + AFTER_DRAIN_S)

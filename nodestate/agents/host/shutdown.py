@@ -8,6 +8,7 @@ collection.
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 import structlog
@@ -19,7 +20,7 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, is_temporary
 from nodestate.model.job import JobType
 from nodestate.model.start_first import why_stateful
 from nodestate.model.text import format_duration
@@ -47,6 +48,7 @@ class ShutdownHold:
         self, servers: Servers[HttpLink], node: Identity, spec: HostSpec, clock: Clock
     ) -> None:
         self.is_seen = asyncio.Event()
+        self.hands_over = False
         self._servers = servers.apart()
         self._node = node
         self._spec = spec
@@ -62,24 +64,31 @@ class ShutdownHold:
             should_wait = await self._ask(is_back=False)
         except (NodestateError, TimeoutError) as error:
             log.warning("shutdown not announced", error=repr(error))
-            return False
+            # A disk that has begun to leave is worth waiting for the servers' return.
+            is_outage = isinstance(error, TimeoutError) or is_temporary(error)
+            return self.is_handing_over and is_outage
         self._is_placed = True
         return should_wait
 
-    def must_drain(self, running: Iterable[AllocationRecord]) -> bool:
-        return bool(self._spec.drain_deadline_s) or self._hands_over(running)
+    def plan_handover(
+        self, running: Iterable[AllocationRecord], *, is_leaving: bool
+    ) -> None:
+        """Decide to hand disks over, if the node goes for good and has a `migrate` disk in use."""
+        is_for_good = is_leaving or not self._spec.reboot_wait_s
+        self.hands_over = is_for_good and any(one.migrates for one in running)
 
-    def _hands_over(self, running: Iterable[AllocationRecord]) -> bool:
-        """Say whether the node goes for good, and has a `migrate` disk that would go with it."""
-        return not self._spec.reboot_wait_s and any(one.migrates for one in running)
+    @property
+    def is_handing_over(self) -> bool:
+        """Say whether the servers know of the handover, and so say for how long to stay."""
+        return self.hands_over and self._is_placed
 
-    async def drain(self, running: Iterable[AllocationRecord]) -> None:
+    async def drain(self) -> None:
         """Drain the node; return at the deadline, or as soon as waiting would move no more work.
 
         A node that hands disks over waits longer, since their copies may begin only at the deadline.
         """
         wait_s = self._deadline_s = self._deadline_s or HANDOVER_DEADLINE_S
-        if self._hands_over(running):
+        if self.hands_over:
             wait_s += LENDING_S_MAX
         log.info("draining the node", deadline_s=self._deadline_s)
         systemd.extend_timeout(wait_s + AFTER_DRAIN_S)
@@ -90,16 +99,31 @@ class ShutdownHold:
         except TimeoutError:
             log.warning("drain not finished", reason="out of time")
 
+    async def log_lost_disks(self, records: Iterable[AllocationRecord]) -> None:
+        """Log a warning about the `migrate` disks that no other node has, after a handover."""
+        names = {x.assignment.id: x.assignment.name for x in records if x.migrates}
+        ids: Iterable[str] = names
+        with suppress(NodestateError, TimeoutError):
+            async with asyncio.timeout(ANSWER_S_MAX):
+                ids = await self._servers.ask(
+                    self._node.number, lambda link: link.needed_disks(self._node)
+                )
+        if lost := sorted({names[id_] for id_ in ids if id_ in names}):
+            log.warning(
+                "disks not handed over: their only copy is in this node's data directory",
+                allocations=", ".join(lost),
+            )
+
     def log_waiting(self, records: Iterable[AllocationRecord]) -> None:
         """Log a warning about any stateful allocations that stay down until the node is back."""
         wait_ns = round(self._spec.reboot_wait_s * 1e9)
         waiting = sorted(filter(None, map(_describe_if_waiting, records)))
-        if self._is_placed and wait_ns and waiting:
+        if self._is_placed and wait_ns and waiting and not self.hands_over:
             log.warning(
                 "work with state stays down, and waits for this node to return",
                 allocations=", ".join(waiting),
                 wait=format_duration(wait_ns),
-                to_move_now=f"nodestate node drain -enable -yes {self._node.node_id}",
+                to_move_without_data=f"nodestate node drain -enable -yes {self._node.node_id}",
             )
 
     async def keep_released(self) -> None:
@@ -114,6 +138,7 @@ class ShutdownHold:
 
     async def _ask(self, *, is_back: bool) -> bool:
         spec = self._spec
+        wait_ns = 0 if self.hands_over else round(spec.reboot_wait_s * 1e9)
         async with asyncio.timeout(ANSWER_S_MAX):
             return await self._servers.ask(
                 self._node.number,
@@ -121,7 +146,7 @@ class ShutdownHold:
                     self._node,
                     0 if is_back else round(self._deadline_s * 1e9),
                     start_first=spec.drain_starts_first,
-                    wait_ns=None if is_back else round(spec.reboot_wait_s * 1e9),
+                    wait_ns=None if is_back else wait_ns,
                 ),
             )
 

@@ -280,8 +280,8 @@ def _make_task_user(name: str) -> None:
 def _uninstall(session: Session) -> None:
     """Stop the agent and its tasks, and remove the service."""
     service.require_systemd()
-    if session.args.delete_data and CONFIG.exists():
-        _confirm_lost_disks(session)
+    if session.args.delete_data and _warn_of_disks(session) and not session.args.yes:
+        confirm(session, "delete that data", "Canceling the uninstallation")
     session.console.begin_changes()
     if service.read_earlier(session, UNIT).startswith(service.MARK):
         with suppress(CommandError):  # the agent may not run
@@ -289,6 +289,8 @@ def _uninstall(session: Session) -> None:
         call("systemctl", "stop", UNIT.name)
         if service.state_of(UNIT)["StatusText"] != LEFT:
             session.console.error("Warning: no server was told that the node has left.")
+    if not session.args.delete_data:
+        _warn_of_disks(session)  # of those that the agent could not hand over
     service.remove_unit(session, UNIT)
     CONTAINER_ORDER.unlink(missing_ok=True)
     resolved.configure(session, is_wanted=False)
@@ -299,13 +301,15 @@ def _uninstall(session: Session) -> None:
         service.keep_or_delete(session, Path(data), CONFIG, VARIABLES)
 
 
-def _confirm_lost_disks(session: Session) -> None:
-    """Name the `migrate` disks whose only copy is on this node, and ask whether to delete them."""
+def _warn_of_disks(session: Session) -> bool:
+    """Name the `migrate` disks whose only copy may be on this node; say whether there are any."""
+    if not CONFIG.exists():
+        return False
     agent = replace(session, args=_AGENT.parse([f"-config={CONFIG}"]), environment={})
     data = Path(agent.args.data_dir)
     names = migrating_names(data)
     if not names:
-        return
+        return False
     try:
         identity = read_identity(data / "node.json")
         agent = agent.with_args(token=str(identity.secret_id))
@@ -314,8 +318,7 @@ def _confirm_lost_disks(session: Session) -> None:
         lines = [f"No server says whether the disks of {some_of(names)} were copied."]
     for line in lines:
         session.console.error(f"Warning: {line}")
-    if lines and not session.args.yes:
-        confirm(session, "delete that data", "Canceling the uninstallation")
+    return bool(lines)
 
 
 async def _lost_disks(agent: Session, node_id: str, data: Path) -> list[str]:

@@ -72,6 +72,8 @@ async def show_plan(
     if groups:
         console.output(f"\n{_table(groups)}\n")
     console.output(_plan_summary(read.value))
+    for line in lost_disks(read.value, "this silent node") if node.is_silent else ():
+        console.error(f"Warning: {line}")
     if preview is UNSET:
         console.error(f"Warning: {NO_PREVIEW}")
     elif preview.allocations:

@@ -115,7 +115,10 @@ def lost_disks(view: DrainShown, node: str) -> Iterator[str]:
     for one in view.disks[:ROWS_MAX]:
         whose = f"{_qualified(one.name, one)} ({short_id(one.from_id, verbose=False)})"
         whose = whose if one.name else HIDDEN_JOB
-        yield on_one_line(f"The disk of {whose} has not been copied from {node}.")
+        text = f"The disk of {whose} has not been copied from {node}"
+        if one.lacks == "empty":
+            text += f": its replacement on {one.node_name} has started empty"
+        yield on_one_line(f"{text}.")
     if len(view.disks) > ROWS_MAX:
         yield f"Nor have {counted(len(view.disks) - ROWS_MAX, 'more disk')}."
 
@@ -193,13 +196,18 @@ PREVIEW_WAIT_S: Final = 5.0
 async def warn_of_room(client: Client, choice: NodeChoice, spec: DrainSpec) -> None:
     """Warn of allocations that the drain would find no room for, or would not move.
 
+    Also warn of the data on a silent node, which may be about to return for it.
+
     If there is no preview, nothing is raised, so that the drain can go ahead.
     """
     lines = [NO_PREVIEW]
     try:
         async with asyncio.timeout(PREVIEW_WAIT_S):
             preview = await client.nodes.preview([one.id for one in choice.nodes], spec)
-        lines = [*lacks(preview), *held_back(preview)]
+        names = {one.id: one.name for one in choice.nodes}
+        silent_ids = {one.id for one in choice.nodes if one.is_silent}
+        unheard = (one for one in preview.allocations if one.node_id in silent_ids)
+        lines = [*lacks(preview), *held_back(preview), *data_left(unheard, names)]
     except (NodestateError, TimeoutError) as error:
         # Nomad's servers lack the endpoint.
         if isinstance(error, ResponseError) and error.status in {404, 405}:

@@ -34,6 +34,7 @@ from nodestate.cli.node.previews import (
     PREVIEW_WAIT_S,
     data_left,
     gaps,
+    held_back,
     hidden_data,
     lacks,
 )
@@ -476,6 +477,10 @@ async def _show_plan(
                     outlooks[id_] += ", with fewer nodes at a time"
                 elif not options.ignores_room:
                     obstacles += [f"{labels[id_]}: {line}" for line in lacks(alone)]
+                if not options.drain.deadline and any(
+                    x.waits_for == "receiver" for x in own
+                ):
+                    obstacles += [f"{labels[id_]}: {line}" for line in held_back(alone)]
     verdict = "The roll would stop:" if obstacles else "Nothing stands in the way now."
     costs = await _costs(client, survey, options)
     lines = [f"\n{_table(survey, outlooks)}\n", *costs]

@@ -51,6 +51,12 @@ RETRY_S: Final = 1.0
 SERVERS_S_MAX: Final = 300.0
 """How long a request is retried while the servers do not answer. The user's program may be
 restarting one of them."""
+RECEIVER_S_MAX: Final = 15.0
+"""How long a drain without a deadline may hold work back, as while a receiver is unreachable."""
+_NO_RECEIVER: Final = (
+    "no eligible node can receive the disks of its work: make such a node eligible, "
+    "or give -deadline"
+)
 SUSPICION_S_MAX: Final = 60.0
 """How long a roll waits for an unreachable node that may have room for the drained allocations."""
 LAST_NOTE_S_MAX: Final = 5.0
@@ -497,7 +503,7 @@ class Roll:
         broken replacement stops the roll.
         """
         spec, began_s, index = self._options.drain, self._clock.monotonic_s(), 0
-        told_s = looked_s = well_s = began_s
+        told_s = looked_s = well_s = free_s = began_s
         last_count, unwell = 0, ""
         limit_s = self._options.drain_s_max + spec.deadline / NANOSECONDS
         self._say(target, "draining", doing="draining")
@@ -525,6 +531,10 @@ class Roll:
                 return
             if staying and not view.draining:
                 raise StopError("its drain was cancelled")
+            if not any(one.waits_for == "receiver" for one in groups):
+                free_s = self._clock.monotonic_s()
+            elif not spec.deadline and self._is_over(free_s, RECEIVER_S_MAX):
+                raise StopError(_NO_RECEIVER)
             if count != last_count or not unwell:
                 well_s, last_count = self._clock.monotonic_s(), count
             if looks:
@@ -548,7 +558,7 @@ class Roll:
 
         Their replacements have nowhere to go, and will find the disks when the node is back.
         """
-        waits = {one.lacks for one in view.disks} - {"node"}
+        waits = {one.lacks for one in view.disks} - {"node", "given_up", "empty"}
         return (
             self._options.ignores_room and bool(waits) and waits <= {"room", "receiver"}
         )

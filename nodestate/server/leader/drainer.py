@@ -54,6 +54,7 @@ class Drainer(LeaderService):
         super().__init__(term)
         self._metrics = metrics
         self._waiting = WaitingDrains(self._guard)
+        self._fleet = term.new_fleet(self._guard)
 
     @override
     def clean_up(self) -> None:
@@ -95,8 +96,9 @@ class Drainer(LeaderService):
             # Stop observing the state, because an observer slows every write a little.
             self._waiting.close()
             return DrainPlan()
-        fleet = self._term.new_fleet(self._guard)
-        work = plan_drains(state, clock.now_ns(), self._waiting, self._guard, fleet)
+        work = plan_drains(
+            state, clock.now_ns(), self._waiting, self._guard, self._fleet
+        )
         return await in_slices(work, clock)
 
     async def _mark(self, command: MarkAllocations) -> bool:

@@ -7,6 +7,8 @@ each as a sentence that describes it and a function that plays it in a copy of t
 from functools import partial
 from operator import methodcaller
 
+from msgspec.structs import replace
+
 from nodestate.model.command import (
     MarkAllocations,
     PromoteDeployment,
@@ -301,6 +303,18 @@ def _reboot(number, world):
     _boot(number, world)
 
 
+def crash(world):
+    for number, name in _busy_nodes(world, Machine.UP):
+        yield f"{name} crashes and is back at once", partial(_crash, number)
+
+
+def _crash(number, world):
+    """Lose the tasks without a hold or a missed heartbeat, and register as a new agent does."""
+    world.switch_off(number, Machine.UP, Task.AWAITS_BOOT)
+    world.add(replace(world.node(number), status=NodeStatus.INITIALIZING))
+    world.set_status(number, NodeStatus.READY).obey()
+
+
 def _nodes(world, wanted=None):
     for number, machine in enumerate(world.machines):
         if machine is not Machine.PURGED and wanted in {None, machine}:
@@ -399,6 +413,7 @@ TROUBLES = (
     shut_down_draining,
     shut_down_for_good,
     reboot,
+    crash,
 )
 ENDINGS = (reopen, cancel_drain, release, give_up, back, back_with_report, boot)
 """The kinds of events that are possible only after one of the `TROUBLES`."""

@@ -88,11 +88,14 @@ class Referee:
                     self._check_handed_over(world, number, "'s drain is complete")
 
     def see_shutdown(self, world, number):
-        """Check that a machine which goes for good has handed over what another can take."""
+        """Check that a machine which goes for good has handed over what another can take.
+
+        Until its drain is over, it waits for room too.
+        """
         is_cancelled = world.node(number).last_drain.status == "canceled"
         if world.machines[number] is not Machine.LEAVING or is_cancelled:
             return
-        if _has_receiver(world, number):
+        if world.node(number).drain or _has_receiver(world, number):
             self._check_handed_over(world, number, " shuts down for good")
 
     def _check_handed_over(self, world, number, what):

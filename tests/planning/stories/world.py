@@ -273,7 +273,9 @@ class World(Doubting):
         key = self.key(number)
         disks = finish(Receivers(self.state, FleetCache()).judge(key))
         view = view_drain(self.state, key, self.now_ns, DrainStrategy(), disks)
-        return view.is_handing_over
+        return view.is_handing_over(
+            is_for_good=self.machines[number] is Machine.LEAVING
+        )
 
     def obey(self):
         """Start, stop and report tasks, as the agents that reach a server would.

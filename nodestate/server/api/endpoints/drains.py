@@ -188,7 +188,7 @@ async def read_drain(call: HttpCall) -> Reply:
 async def judge_disks(call: HttpCall, key: NodeKey) -> NodeDisks:
     """Return the node's `migrate` disks, as the drainer sees them."""
     backend = call.backend
-    work = Receivers(backend.view.state(), backend.new_fleet()).judge(key)
+    work = Receivers(backend.view.state(), backend.new_fleet()).judge_all(key)
     return await in_slices(work, backend.clock)
 
 
@@ -552,7 +552,9 @@ def _has_copied_disk(call: HttpCall, state: State, prospect: Prospect) -> bool:
         return False
     source = state.nodes[allocation.node_key]
     target = state.nodes[(prospect.successor or allocation).node_key]
-    return is_copied(source, target, has_acls=call.backend.has_acls)
+    return not source.is_silent and is_copied(
+        source, target, has_acls=call.backend.has_acls
+    )
 
 
 def _wait_of(call: HttpCall, state: State, prospect: Prospect) -> Waits:
@@ -562,12 +564,7 @@ def _wait_of(call: HttpCall, state: State, prospect: Prospect) -> Waits:
     failure = prospect.failure
     may_move = prospect.successor or (failure and not failure.is_ruled_out)
     node = state.nodes[prospect.allocation.node_key]
-    is_awaited = (
-        may_move
-        and prospect.leaves is Leaves.SOON
-        and node.has_real_agent
-        and not node.is_silent
-    )
+    is_awaited = may_move and prospect.leaves is Leaves.SOON and node.has_real_agent
     is_disk = is_awaited and _has_copied_disk(call, state, prospect)
     return Waits.DISK if is_disk else Waits.NOTHING
 

@@ -149,12 +149,16 @@ async def follow_shutdown(call: HttpCall) -> Reply:
             asked_by=agent,
         )
         await call.propose_without_key(new_hold)
-    should_wait = drain is not None and await _gains_by_waiting(call, now_ns, drain)
+    should_wait = drain is not None and await _gains_by_waiting(
+        call, now_ns, drain, is_for_good=sent.wait == 0
+    )
     progress = ShutdownProgress(should_wait=should_wait)
     return call.json(progress, headers=index_line(backend.view.applied_index()))
 
 
-async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -> bool:
+async def _gains_by_waiting(
+    call: HttpCall, now_ns: int, drain: DrainStrategy, *, is_for_good: bool
+) -> bool:
     """Say whether more work would move or end if the agent delayed its shutdown.
 
     That needs a disk that is being copied, or a group in the drain's `advancing`. If the node keeps its work until it returns
@@ -165,7 +169,7 @@ async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -
     disks = await judge_disks(call, key)
     state = call.backend.view.state()
     view = view_drain(state, key, now_ns, drain, disks)
-    if view and view.is_handing_over:
+    if view and view.is_handing_over(is_for_good=is_for_good):
         return True
     groups = view.advancing if view else []
     if not keeps_work_through_shutdown(state.node(key)):
