@@ -5,12 +5,12 @@ from msgspec.structs import replace
 
 from nodestate.errors import RpcError
 from nodestate.fsm.state import State
-from nodestate.model.allocation import DesiredTransition
+from nodestate.model.allocation import STARTS_EMPTY, DesiredTransition
 from nodestate.model.command import SERVER, MissHeartbeats
 from nodestate.model.node_id import node_key
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from nodestate.wire.disk_faults import LATE
-from tests.build import group_body
+from tests.build import OWN_AGENT, group_body
 from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.server.api.working import add_node, schedule, submit
 from tests.steps import finish
@@ -271,6 +271,17 @@ async def test_a_disk_is_needed_until_a_successor_has_run(api):
     assert await is_needed(api)
     await report(api, THIRD_ID, "running", STARTED)
     assert not await is_needed(api)
+
+
+async def test_a_disk_is_kept_if_its_replacement_has_started_empty(api):
+    await run_and_move(api, attributes=OWN_AGENT)
+    event = {"Type": "Disk Migration", "DisplayMessage": f"{STARTS_EMPTY}silence"}
+
+    await report(
+        api, OTHER_ID, "running", {"web": STARTED["web"] | {"Events": [event]}}
+    )
+
+    assert await is_needed(api)
 
 
 async def test_a_disk_is_needed_after_a_failed_copy_until_the_job_is_stopped(api):

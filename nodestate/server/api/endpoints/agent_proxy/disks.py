@@ -16,7 +16,7 @@ from nodestate.jobspec.features import DISK_MIGRATION, features_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.disks import Heirs, awaited_tasks, disk_holders
+from nodestate.planning.disks import Heirs, awaited_tasks, disk_holders, disks_left_on
 from nodestate.server.api.call import HttpCall
 from nodestate.server.api.replies import NO_STORE, Reply
 from nodestate.server.api.request import check_region
@@ -138,9 +138,12 @@ def _silent_s(backend: Backend, node: Node) -> float:
 async def read_needed_disks(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/needed-disks`; needs the node's secret even if ACLs are off."""
     state = await _state_for_agent(call, call.decoded(NeededDisksAsked).secret_id)
-    heirs = Heirs(state)
-    ids = sorted(x.id for x in state.allocations_on(call.node_key()) if heirs.of(x))
-    return call.json(NeededDisks(alloc_ids=tuple(ids)), headers=NO_STORE)
+    key, heirs = call.node_key(), Heirs(state)
+    ids = {one.id for one in state.allocations_on(key) if heirs.of(one)}
+    # If a replacement has started empty, an operator may yet want the data.
+    left = disks_left_on(state, key, has_acls=call.backend.has_acls)
+    ids.update(one.holder.id for one in left)
+    return call.json(NeededDisks(alloc_ids=tuple(sorted(ids))), headers=NO_STORE)
 
 
 ROUTES: Final = (
