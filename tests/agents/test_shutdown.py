@@ -435,3 +435,15 @@ async def test_a_handover_that_has_begun_outlasts_an_outage_up_to_its_limit(
     await node.running
 
     assert node.times("stop") == [pytest.approx(stop_s, abs=11)]
+
+
+@virtual
+async def test_a_handover_asks_systemd_for_as_long_as_it_may_take(node, monkeypatch):
+    asked = []
+    monkeypatch.setattr("nodestate.system.systemd.extend_timeout", asked.append)
+    node.cluster.shutdown_answer = True
+    await going_for_good(node)
+
+    await node.at(11)
+
+    assert asked[-1] > 660

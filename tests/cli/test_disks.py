@@ -68,6 +68,27 @@ async def test_a_drain_that_ends_before_the_copy_names_the_disk(fleet):
     assert (ran.code, NOT_COPIED in ran.err) == (0, True)
 
 
+@pytest.mark.parametrize("attributes", [OWN_AGENT, NOMADS_AGENT])
+async def test_a_purge_says_if_the_replacement_has_started_without_the_disk(
+    fleet, attributes
+):
+    await fleet.add("b", Attributes=attributes)
+    is_empty = attributes is NOMADS_AGENT
+    fleet.fate = lambda _: "healthy" if is_empty else "pending"
+    await typed(fleet, "node drain -enable -force -yes a")
+
+    ran = await typed(fleet, "node purge a", typed="n\n")
+
+    assert NOT_COPIED in ran.err
+    assert ("its replacement on b has started empty" in ran.err) is is_empty
+
+
+async def test_a_preview_promises_no_wait_for_a_disk_that_no_other_node_can_use(fleet):
+    plan = await typed(fleet, "node drain -plan a")
+
+    assert "waits for its disk" not in plan.out
+
+
 @pytest.mark.parametrize("is_drained", [False, True])
 @pytest.mark.parametrize(("flag", "code"), [("", 1), ("-yes", 0)])
 async def test_a_purge_names_the_disk_before_it_asks(fleet, is_drained, flag, code):
@@ -101,6 +122,7 @@ async def test_a_roll_without_a_deadline_stops_before_work_that_would_never_leav
     assert "a cannot be drained. Only a deadline moves" in ran.err
     assert "or give -deadline" in (await fleet.roll("a", "-ignore-room")).err
 
+    assert (await fleet.roll("a", "-deadline", "10s", "-plan")).code == 0
     assert (await fleet.roll("a", "-deadline", "10s")).code == 0
 
 

@@ -9,7 +9,7 @@ from nodestate.model.allocation import (
     TaskEvent,
     TaskState,
 )
-from nodestate.model.command import SetHold
+from nodestate.model.command import MarkAllocations, SetHold
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.job import Constraint, EphemeralDisk
 from nodestate.model.node import DrainStrategy, NodeStatus
@@ -30,6 +30,7 @@ from tests.planning.works import SECOND_NS
 from tests.steps import finish
 
 SIMULATED = {**OWN_AGENT, "nomad.advertise.address": "192.0.2.1:4646"}
+NO_COPIES = {**OWN_AGENT, "nodestate.features": "sticky_disk"}
 MIGRATE = {"EphemeralDisk": {"Migrate": True}}
 STARTED = {"app": TaskState(state="running", started_at=Timestamp(1))}
 FULL = 10
@@ -212,6 +213,29 @@ def test_a_drain_waits_for_the_disk_of_batch_work_only_if_the_work_runs_again(
     )
 
 
+@pytest.mark.parametrize("attempts", [0, 1])
+def test_the_disk_of_drained_batch_work_is_needed_only_if_the_work_may_be_tried_again(
+    attempts,
+):
+    wanted = job("batch", ReschedulePolicy={"Attempts": attempts}, **MIGRATE)
+
+    cluster = Copying(machine(1, cpu=FULL), wanted=wanted).drain(0, -1).rest()
+
+    assert cluster.lacks() == ["room"] * attempts
+
+
+def test_an_instance_of_another_group_does_not_stand_in_for_the_disks_own():
+    wanted = job(**MIGRATE)
+    other = replace(job().task_groups[0], name="other")
+    wanted = replace(wanted, task_groups=(*wanted.task_groups, other))
+    cluster = Copying(machine(1, cpu=FULL), wanted=wanted)
+    (own,) = [one for one in cluster.live() if one.task_group == "g"]
+
+    cluster.set_eligibility(0, "ineligible").do(MarkAllocations, ids=(own.id,)).rest()
+
+    assert cluster.lacks() == ["room"]
+
+
 def test_a_drain_waits_for_no_copy_of_a_service_that_is_not_rescheduled():
     policy = {"Attempts": 0, "Unlimited": False}
     cluster = Copying(machine(1), wanted=job(ReschedulePolicy=policy, **MIGRATE))
@@ -238,6 +262,21 @@ def test_a_disk_without_which_the_replacement_has_started_is_still_named(
 
     assert (cluster.lacks(), cluster.disks().awaited) == (lacks, [])
     assert cluster.deregister().lacks() == []
+
+
+def test_a_disk_is_not_named_once_the_node_of_its_replacement_is_purged():
+    cluster = Copying(machine(1, NOMADS_AGENT)).drain(0, -1).rest().start()
+
+    assert cluster.purge(1).lacks() == []
+
+
+def test_a_disk_waits_for_the_scheduler_until_its_replacement_is_planned():
+    cluster = Copying(machine(1), wanted=job("batch", **MIGRATE))
+
+    cluster.do(SetHold, key=cluster.key(0), owner=SHUTDOWN, wait_ns=SECOND_NS)
+    cluster.do(MarkAllocations, ids=(cluster.old_id,))
+
+    assert cluster.lacks() == ["scheduler"]
 
 
 def test_the_search_for_a_receiver_is_not_repeated_until_a_node_changes(monkeypatch):
@@ -325,6 +364,12 @@ def test_a_replacement_waits_for_room_on_a_receiver_only_as_long_as_the_drain(en
     assert [home(one) for one in end(cluster).rest().live()] == [1]
 
 
+def test_a_drain_lets_no_replacement_start_away_from_a_disk_that_cannot_be_copied():
+    cluster = Copying(machine(1), attributes=NO_COPIES).drain(0).rest()
+
+    assert cluster.fail_after_start().after(60).live() == []
+
+
 @pytest.mark.parametrize(
     ("others", "deadline_s", "fate", "is_held"),
     [
@@ -379,6 +424,21 @@ def test_a_poststop_task_does_not_make_an_allocation_the_holder():
     )
 
     assert disk_holders(cluster.state, cluster.rest().live()[0]) == [cluster.old]
+
+
+def test_a_prestart_task_makes_an_allocation_the_holder():
+    wanted = job(**MIGRATE)
+    first = job(
+        Tasks=[{"Name": "first", "Driver": "exec", "Lifecycle": {"Hook": "prestart"}}]
+    )
+    tasks = (*wanted.task_groups[0].tasks, *first.task_groups[0].tasks)
+    cluster = Copying(machine(1), wanted=with_group(wanted, tasks=tasks))
+
+    cluster.drain(0).rest().report(
+        *cluster.on(1), client_status="running", task_states={"first": STARTED["app"]}
+    )
+
+    assert not cluster.rest().node.is_draining
 
 
 def test_after_a_failed_copy_the_replacement_returns_to_its_data():

@@ -480,6 +480,15 @@ def test_an_ended_service_with_state_waits_for_the_boot_unless_it_was_sent_away(
     assert len(cluster.boot().live()) == 1
 
 
+def test_a_marked_allocation_that_has_ended_is_not_stopped_by_a_shutdown():
+    cluster = send_away(Rebooting(work(BATCH), has_spare=True), "alloc stop")
+
+    cluster.report(cluster.old, client_status="complete")
+    cluster.do(SetHold, key=cluster.key(0), owner=SHUTDOWN, wait_ns=WAIT_NS)
+
+    assert not cluster.old.is_server_terminal
+
+
 def test_one_allocation_that_is_told_to_move_does_not_end_the_wait_of_the_others():
     cluster = Rebooting(work(count=2, **STICKY), has_spare=True)
     cluster.do(MarkAllocations, ids=(cluster.ids[0],))
