@@ -62,8 +62,8 @@ class DrainPlan(NamedTuple):
     `forced_ids` and `system_ids` are marked to migrate regardless of `migrate` limits, and
     `paced_ids` within those limits. An allocation among them that only runs until its replacement
     is healthy (`is_outgoing`) is stopped instead. `completions` are applied after the marks.
-    `next_deadline_ns` is the earliest deadline of the remaining drains. `held_ids` run on because
-    their disks cannot follow.
+    `next_deadline_ns` is the earliest deadline of the remaining drains. `awaited_ids` have disks
+    that a drain waits for. Of those, `held_ids` run on because their disks cannot follow.
     """
 
     forced_ids: tuple[str, ...] = ()
@@ -71,6 +71,7 @@ class DrainPlan(NamedTuple):
     system_ids: tuple[str, ...] = ()
     completions: tuple[CompletedDrain, ...] = ()
     next_deadline_ns: int | None = None
+    awaited_ids: frozenset[str] = frozenset()
     held_ids: frozenset[str] = frozenset()
 
     @property
@@ -102,6 +103,7 @@ def plan_drains(
         keys = waiting.to_survey(state, now_ns)
     survey = _Survey(now_ns, guard)
     receivers = Receivers(state, fleet or FleetCache())
+    awaited_ids: set[str] = set()
     held_ids: set[str] = set()
     for key in (yield from ordered(keys, str)):
         yield
@@ -116,6 +118,7 @@ def plan_drains(
             allocations = work_to_drain(state, key)
             if survey.take(key, node, allocations, disks):
                 waiting.add(key, deadline_ns(node.drain_strategy), allocations, disks)
+                awaited_ids.update(one.holder.id for one in disks.awaited)
                 held_ids |= disks.held_ids
     outgoing = list(chain.from_iterable(waiting.outgoing.values()))
     relieved = yield from filtered(
@@ -134,6 +137,7 @@ def plan_drains(
         system_ids=tuple(survey.system_ids),
         completions=tuple(survey.completions),
         next_deadline_ns=min(waiting.deadlines.values(), default=None),
+        awaited_ids=frozenset(awaited_ids),
         held_ids=frozenset(held_ids),
     )
 

@@ -104,6 +104,8 @@ class Prospect(NamedTuple):
     leaves: Leaves
     successor: Allocation | None = None
     failure: AllocMetric | None = None
+    is_awaited: bool = False
+    """Whether the drain moves it, and then waits for the copy of its disk."""
     is_held: bool = False
     """Whether the drain lets it run until the deadline, because its disk cannot follow."""
 
@@ -185,6 +187,7 @@ class DrainSimulation:
         self._asked: dict[str, Allocation] = {}
         self._undecided: dict[_Instance, list[str]] = {}
         self._left: dict[str, Leaves] = {}
+        self._awaited_ids: set[str] = set()
         self._held_ids: set[str] = set()
         self._successors: dict[str, Allocation] = {}
         self._failures: dict[JobKey, dict[str, AllocMetric]] = {}
@@ -257,7 +260,7 @@ class DrainSimulation:
         prospects = yield from mapped(
             lambda one: self._prospect(one, is_complete=is_complete), asked
         )
-        prospects = yield from mapped(self._with_hold, prospects)
+        prospects = yield from mapped(self._with_disk, prospects)
         watches = list(self._watches.values())
         verdicts = yield from mapped(lambda one: one.verdict(strategy), watches)
         return (yield from _summed_up(Preview(prospects, is_complete, verdicts)))
@@ -287,10 +290,13 @@ class DrainSimulation:
         watch.lacks_room = True
         return Prospect(one, Fate.NO_ROOM, leaves, failure=failure)
 
-    def _with_hold(self, prospect: Prospect) -> Prospect:
-        is_late = prospect.leaves is not Leaves.SOON
-        is_held = is_late and prospect.allocation.id in self._held_ids
-        return prospect._replace(is_held=True) if is_held else prospect
+    def _with_disk(self, prospect: Prospect) -> Prospect:
+        id_ = prospect.allocation.id
+        if id_ not in self._awaited_ids:
+            return prospect
+        if prospect.leaves is Leaves.SOON:
+            return prospect._replace(is_awaited=True)
+        return prospect._replace(is_held=id_ in self._held_ids)
 
     # The log
 
@@ -420,6 +426,7 @@ class DrainSimulation:
         plan = yield from plan_drains(
             self._state, self._now_ns, self._waiting, fleet=self._fleet
         )
+        self._awaited_ids |= plan.awaited_ids
         self._held_ids |= plan.held_ids
         for command in drain_commands(
             plan, self._now_ns, self._new_seed, ENTRY_RECORDS_MAX

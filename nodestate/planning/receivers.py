@@ -83,11 +83,13 @@ class Receivers:
         return disks._replace(ways=[*disks.ways, *((one, Way.MISSED) for one in left)])
 
     def _way(self, source: Node, disk: Disk) -> Steps[Way]:
-        if stays(self._state, disk.holder):
+        heir = disk.heir
+        is_here = heir.node_key == disk.holder.node_key and not heir.is_server_terminal
+        if is_here and stays(self._state, heir):
             return Way.NONE
         if disk.is_being_copied:
             return Way.OPEN
-        if _is_given_up(self._state, disk.heir):
+        if _is_given_up(self._state, heir):
             return Way.GIVEN_UP
         has_acls = self._fleet.has_acls(self._state)
         method = copy_method(source, has_acls=has_acls)

@@ -519,3 +519,18 @@ def test_an_agent_stays_for_a_copy_that_is_under_way():
     cluster = Copying(machine(1)).drain(0).rest()
 
     assert cluster.view().is_handing_over(is_for_good=False)
+
+
+@pytest.mark.parametrize("is_before", [True, False])
+def test_an_agent_that_reboots_stays_for_the_disk_of_work_that_was_sent_away(is_before):
+    cluster = Copying(machine(1)).set_eligibility(0, "ineligible")
+    if is_before:
+        cluster.do(MarkAllocations, ids=(cluster.old_id,)).rest()
+
+    drain = DrainStrategy(deadline=60 * SECOND_NS)
+    cluster.do(SetHold, key=cluster.key(0), owner=SHUTDOWN, drain=drain, wait_ns=1)
+    if not is_before:
+        cluster.do(MarkAllocations, ids=(cluster.old_id,)).rest()
+
+    assert cluster.lacks() == ["start"]
+    assert cluster.view().is_handing_over(is_for_good=False)

@@ -495,7 +495,7 @@ def _prospect_shown(call: HttpCall, state: State, prospect: Prospect) -> Prospec
     Its id, names, job type, `reason` and `left_behind` are left out unless the caller may read its
     job. The nodes are always shown.
     """
-    allocation, fate, leaves, successor, failure, _ = prospect
+    allocation, fate, leaves, successor, failure, *_ = prospect
     shown = ProspectShown(
         node_id=allocation.node_id,
         fate=fate,
@@ -561,11 +561,7 @@ def _wait_of(call: HttpCall, state: State, prospect: Prospect) -> Waits:
     """Return what the drain would wait for because of the allocation's `migrate` disk."""
     if prospect.is_held:
         return Waits.RECEIVER
-    failure = prospect.failure
-    may_move = prospect.successor or (failure and not failure.is_ruled_out)
-    node = state.nodes[prospect.allocation.node_key]
-    is_awaited = may_move and prospect.leaves is Leaves.SOON and node.has_real_agent
-    is_disk = is_awaited and _has_copied_disk(call, state, prospect)
+    is_disk = prospect.is_awaited and _has_copied_disk(call, state, prospect)
     return Waits.DISK if is_disk else Waits.NOTHING
 
 
