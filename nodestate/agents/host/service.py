@@ -743,12 +743,15 @@ class HostAgent:
                     await has_answer.wait()
             await self._strays.look(driver)
         await has_answer.wait()
+        keeps_exits = False
         while not self._is_ending:
-            # A removed node has got a refusal, and no list of its work.
-            self._strays.stop(group, keeps_exits=self._agent.is_removed)
-            await self._clock.sleep(
-                CLEAN_EVERY_S if self._strays.is_silent(driver) else STRAYS_EVERY_S
-            )
+            # A removed node has got a refusal, and has no list of its work until it is ready again.
+            agent = self._agent
+            keeps_exits = agent.is_removed or (keeps_exits and not agent.is_ready)
+            self._strays.stop(group, keeps_exits=keeps_exits)
+            has_exits = keeps_exits and not self._strays.are_none
+            is_due_soon = has_exits or self._strays.is_silent(driver)
+            await self._clock.sleep(CLEAN_EVERY_S if is_due_soon else STRAYS_EVERY_S)
             await self._strays.look(driver)
 
     async def _watch_fingerprints(self) -> None:
