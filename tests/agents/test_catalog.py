@@ -128,7 +128,7 @@ async def test_saved_answers_survive_a_server_outage_and_an_agent_restart(node):
         await registry.health("web")
     await node.at(300)
     registry.is_down = False
-    registry.put("default.db")
+    registry.put("default.db", node_id="there")
     await node.at(305)
     assert (await registry.health(), registry.catalog.has_heard) == (["passing"], True)
 
@@ -485,3 +485,22 @@ async def test_a_short_stall_spares_no_suspected_instance_once_a_later_query_has
     await node.at(15)
 
     assert await registry.health() == ["unreachable"]
+
+
+@pytest.mark.parametrize(
+    ("node_id", "health"), [("here", "stopping"), ("there", "passing")]
+)
+@virtual
+async def test_a_new_instance_on_this_node_is_withheld_until_its_allocation_is_known(
+    node, node_id, health
+):
+    registry = await Registry(node).start()
+    assert await registry.health() == []
+
+    for second in (1, 2):
+        registry.put("default.db", node_id=node_id)
+        await node.at(second)
+        assert await registry.health() == [health]
+
+    registry.catalog.note_own("a", {"default.db": "passing"})
+    assert await registry.health() == ["passing"]

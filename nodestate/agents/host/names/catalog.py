@@ -274,6 +274,8 @@ class Catalog:
     def _put(self, entry: _Entry, found: FoundName) -> None:
         served_ids = {one.id for one in entry.shown.instances if one.is_healthy}
         instances = (self._as_seen(one, served_ids) for one in found.instances)
+        if entry.found is not None:
+            instances = (self._unless_stale(one, served_ids) for one in instances)
         shown = replace(found, instances=tuple(instances))
         if entry.found is None or shown != entry.shown:
             self._index += 1
@@ -299,6 +301,16 @@ class Catalog:
         if status == PENDING or one.health == STOPPING or is_cut_off or one.withheld:
             return one
         return replace(one, health=status, unheard=UNSET)
+
+    def _unless_stale(self, one: FoundInstance, served_ids: set[str]) -> FoundInstance:
+        """Withhold an instance on this node that turns healthy while its allocation is unknown.
+
+        Only this node reports its health. So a snapshot restore has brought the instance back, and
+        the allocation's record is lost.
+        """
+        is_unknown = one.node_id == self._node.node_id and one.alloc_id not in self._own
+        is_stale = is_unknown and one.is_healthy and one.id not in served_ids
+        return replace(one, health=STOPPING) if is_stale else one
 
     def _wake_readers(self) -> None:
         self._changed.set()
