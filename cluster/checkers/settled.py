@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from cluster.checkers.raft import Violation
+from nodestate.fsm.allocations import deadline_ns
 from nodestate.fsm.state import State
 from nodestate.model.allocation import FAILED
 from nodestate.model.evaluation import Evaluation, Plan
@@ -16,6 +17,8 @@ from nodestate.model.job import Job
 from nodestate.planning.scheduling import Scheduling
 
 SETTLED: Final = "no decision of the leader is forgotten"
+DUE_SOON_NS: Final = 10 * 10**9
+"""A drain whose deadline is this near is waited for: it would fall into the checks at the end."""
 
 
 def unsettled(state: State, index: int, now_ns: int) -> Iterator[Violation]:
@@ -24,6 +27,9 @@ def unsettled(state: State, index: int, now_ns: int) -> Iterator[Violation]:
         is_empty = all(one.is_client_terminal for one in state.allocations_on(key))
         if node.is_draining and is_empty:
             yield Violation(SETTLED, f"{node.name} is empty, and still drains")
+        due_ns = deadline_ns(node.drain_strategy) if node.drain_strategy else None
+        if due_ns is not None and due_ns < now_ns + DUE_SOON_NS:
+            yield Violation(SETTLED, f"{node.name} still drains at its deadline")
     for one in state.evaluations.values():
         if not (one.is_terminal or one.is_blocked or one.wait_until.ns > now_ns):
             yield Violation(SETTLED, f"an evaluation of {one.job_id} is {one.status}")
