@@ -17,6 +17,7 @@ import msgspec
 
 from cluster.commands.arguments import caller_path
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
+from cluster.real.relay import Links, Relay
 from cluster.real.servers import CHECKOUT
 from nodestate.cli.cluster.local import show_status
 from nodestate.cli.cluster.up import (
@@ -40,7 +41,6 @@ from nodestate.local.cluster import (
 from nodestate.local.ending import EXIT_OK, ClusterError
 from nodestate.local.keeper import WATCH_S, Guest, Keeper, shown
 from nodestate.local.processes import ServerProcess, take_free_ports
-from nodestate.testing.relay import Links, Relay
 
 LOCAL: Final = Path(__file__).parents[1] / "local"
 """The default directory of the servers' configuration files."""

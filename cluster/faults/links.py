@@ -11,7 +11,7 @@ from itertools import product
 from typing import Any, Final, Literal
 
 from cluster.faults.catalogue import Act, fault
-from nodestate.testing.relay import CLIENTS
+from cluster.real.relay import CLIENTS
 from nodestate.testing.simulated.network import Direction, Hindrance
 
 NOISE_BYTES: Final = 100

@@ -17,9 +17,9 @@ from cluster.faults.links import both_ways, outward
 from cluster.faults.processes import allow_to_die
 from cluster.inside.orders import JOURNAL
 from cluster.real.packets import Loss
+from cluster.real.relay import CLIENTS
 from cluster.workload.fleet import make_node
 from nodestate.config.settings import split_address
-from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.network import Hindrance
 
 if TYPE_CHECKING:

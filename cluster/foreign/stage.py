@@ -15,12 +15,12 @@ import aiohttp
 from cluster.foreign.system import PORTS, addresses
 from cluster.inside.orders import Action, DiskOrder, Effect
 from cluster.real.packets import Packets
+from cluster.real.relay import CLIENTS, Relay
 from cluster.real.servers import Member
 from cluster.real.stage import RealStage
 from cluster.stage import Count
 from nodestate.local.probe import STANDING_S, Standing
 from nodestate.local.processes import ServerFiles, Setting, tied_group
-from nodestate.testing.relay import CLIENTS, Relay
 
 NO_ANSWER: Final = (OSError, aiohttp.ClientError)
 DETACH_S_MAX: Final = 2.0

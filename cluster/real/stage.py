@@ -24,6 +24,7 @@ from cluster.inside.orders import APPLY_ORDER, CLOCK_ORDER, SNAPSHOT, DiskOrder,
 from cluster.inside.power_loss import lose_power
 from cluster.real.doctor import BOOT_CLOCK
 from cluster.real.packets import Loss, Packets
+from cluster.real.relay import Links, Relay
 from cluster.real.sender import HttpSender
 from cluster.real.servers import Member
 from cluster.stage import (
@@ -42,7 +43,6 @@ from cluster.workload.variables import VariableClients
 from nodestate.local.probe import ASK_S, DOWN, Standing, open_session
 from nodestate.local.processes import Setting, lay_out, stop_all
 from nodestate.storage.encryption import KEYRING_FILE
-from nodestate.testing.relay import Links, Relay
 from nodestate.testing.simulated.network import Direction, Hindrance
 from nodestate.wire.doctor import JOURNAL_LOST
 

@@ -29,6 +29,7 @@ from cluster.history import (
     node_mark,
     node_state,
 )
+from cluster.real.relay import CLIENTS
 from cluster.simulation.servers import (
     Parked,
     SimulatedCluster,
@@ -60,7 +61,6 @@ from nodestate.server.api.routes import ROUTES
 from nodestate.server.calls import waiting
 from nodestate.server.calls.options import ReadOptions
 from nodestate.server.calls.problems import problem_of
-from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.loop import START_NS
 from nodestate.watches.watch import record_key, table_key
 from nodestate.wire.problems import ProblemError

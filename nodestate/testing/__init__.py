@@ -15,8 +15,7 @@ the state of a snapshot file, and `sharing` resets shared servers for each test.
 The *tool* is the program under test. It reaches each server through a `proxy`, which injects the
 request faults of `faults` and `watch_faults`; a *watch* is a blocking query or an event stream.
 Server faults are in `servers`, and use signals and `switches`. `schedules` draws both kinds at
-random, `simulated` runs everything in virtual time, and `relay` breaks TCP connections of any
-protocol. `control` offers the faults over HTTP.
+random, and `simulated` runs everything in virtual time. `control` offers the faults over HTTP.
 
 The *search* (`nodestate test`, in `search`) finds a tool's bugs without any test code. A `testbed`
 runs the tool again and again from one state: `runs` does so for a *script*, which ends by itself,

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from cluster.real import relay as links
+from cluster.real.relay import CLIENTS, SNAPSHOT_CHUNK, Links, Relay
 from nodestate.local.processes import take_free_ports
-from nodestate.testing import relay as links
-from nodestate.testing.relay import CLIENTS, SNAPSHOT_CHUNK, Links, Relay
 
 WAIT_S = 10.0
 

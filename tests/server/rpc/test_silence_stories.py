@@ -16,10 +16,10 @@ import psutil
 import pytest
 
 from cluster.bench.cluster import BenchCluster, stopped_at_end
+from cluster.real import relay
 from nodestate.client import SyncClient
 from nodestate.client.sync import LoopThread
 from nodestate.local.processes import ServerProcess, lay_out, take_free_ports
-from nodestate.testing import relay
 from nodestate.wire.nodes import DrainSpec
 from tests.server.rpc.box import play_in_box
 from tests.server.rpc.test_dns_stories import own_resolver

@@ -8,7 +8,7 @@ TCP's guarantee holds: bytes arrive unchanged and in order, or the connection en
 """
 
 import asyncio
-import random  # noqa: TID251  always seeded
+import random
 import socket
 import struct
 from collections import deque
