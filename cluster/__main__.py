@@ -33,13 +33,13 @@ from nodestate.local.ending import EXIT_FAILED, ClusterError, interrupted_at_end
 
 EXAMPLES: Final = """\
 a cluster to play with, and what to do to it from a second terminal:
-  scripts/lab up --links
+  scripts/lab up
   scripts/lab status --live
   scripts/lab pause leader            the others elect another one
   scripts/lab isolate follower
-  scripts/lab cut server1 server2
   scripts/lab kill leader
   scripts/lab heal                    all run again, and reach each other
+  .venv/bin/nodestate local -help     more faults: of links, disks and clocks
 
 clusters that are broken and judged by themselves:
   scripts/lab run --seeds 500         simulated, hundreds in a minute

@@ -12,7 +12,7 @@ import random
 import socket
 import struct
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Final, NamedTuple, cast, override
 
 import msgspec
@@ -130,9 +130,6 @@ class Links:
     def heal(self) -> None:
         for link in tuple(self._links.values()):
             link.heal()
-
-    def held(self) -> Iterator[Link]:
-        return (link for link in self._links.values() if link.is_held)
 
 
 class _Piece(NamedTuple):

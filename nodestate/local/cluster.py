@@ -169,8 +169,6 @@ class LocalCluster:
         """Prints output that the user asked for. Unlike `say`, it fails at a closed pipe."""
         self.wording = wording
         self._lock = self.servers[0].data_dir.with_name(LOCK_NAME)
-        self.cuts_path = self._lock.with_name("links.json")
-        """Lists the cut links between servers. It exists while the lab runs relays between them."""
         self.faults_path = self._lock.with_name(switches.FAULTS_NAME)
         self.requests_path = self._lock.with_name("cluster.requests")
         """The directory for requests to simulated nodes. It exists while the keeper has such
@@ -224,7 +222,7 @@ class LocalCluster:
         This must not create any file: `up` may be removing the directory at the same time.
         """
         own = *map(switches_path, self.servers), *map(_role_path, self.servers)
-        for path in (self.cuts_path, self.faults_path, *own):
+        for path in (self.faults_path, *own):
             path.unlink(missing_ok=True)
         shutil.rmtree(self.requests_path, ignore_errors=True)
 
@@ -443,8 +441,6 @@ class LocalCluster:
                 os.kill(running[files.name], SIGCONT)
             else:
                 self._start(files)
-        if self.cuts_path.exists() and not server:
-            put_json(self.cuts_path, [])
         healed = f"healed {chosen[0].name}" if server else "healed"
         healthy = self._healthy() if server else chosen
         if 2 * len(healthy) <= len(self.servers):

@@ -108,7 +108,7 @@ class Keeper:
             self._say("stopped")
 
     async def _run(self) -> None:
-        keeping = asyncio.create_task(self.keep())
+        keeping = asyncio.create_task(self._keep())
         # Cancel only once: a second cancellation would interrupt the guests while they stop.
         call_at_end(lambda: self._is_stopping or keeping.cancel())
         try:
@@ -121,7 +121,7 @@ class Keeper:
             for alarms in self._alarms.values():
                 alarms.close()
 
-    async def keep(self) -> None:
+    async def _keep(self) -> None:
         """Start everything, and watch it until cancelled."""
         servers = self.cluster.servers
         async with (
@@ -155,10 +155,6 @@ class Keeper:
             finally:
                 self._begin_to_stop()
 
-    def start(self, process: ServerProcess) -> None:
-        """Start one server. The lab overrides this, to start servers behind its relays."""
-        process.start()
-
     def _start_and_follow(self, process: ServerProcess) -> None:
         """Start a server, and follow its log for alarms.
 
@@ -168,7 +164,7 @@ class Keeper:
         if earlier := self._alarms.pop(process, None):
             earlier.close()
         self._alarms[process] = LogAlarms(process.files)
-        self.start(process)
+        process.start()
 
     def _tell_alarms(self) -> None:
         for alarms in self._alarms.values():

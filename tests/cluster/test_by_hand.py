@@ -59,15 +59,6 @@ class Terminal(ExitStack):
         until(lambda: "\nready\n" in self.output() or up.poll() is not None)
         return up
 
-    def leader(self) -> str:
-        rows = [line.split() for line in self.do("status", code=None).splitlines()]
-        leading = [(int(row[2]), row[0]) for row in rows if row[1:2] == ["leads"]]
-        return max(leading)[1] if leading else ""
-
-    def is_well(self) -> bool:
-        said = self.do("status", code=None)
-        return said.count("follows") == 2 and len(said.splitlines()) == 4
-
 
 @pytest.fixture
 def terminal(request, tmp_path, monkeypatch, capsys):
@@ -79,22 +70,14 @@ def terminal(request, tmp_path, monkeypatch, capsys):
 @pytest.mark.release
 @pytest.mark.unforked
 @pytest.mark.parametrize("terminal", [3], indirect=True)
-def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
+def test_a_cluster_is_isolated_killed_and_healed_and_ctrl_c_stops_all(terminal):
     do = terminal.do
-    assert "--links" in do("cut", "server1", "server2", code=1)
     assert "no server is running" in do("heal", code=1)
-    up = terminal.up("--links")
+    up = terminal.up()
     assert "no server is called 'server9'" in do("kill", "server9", code=1)
     refusal = do("up", code=1)
     assert f"already running, under process {up.pid}" in refusal
     assert "nodestate local down -address 127.0.0.1:" in refusal
-
-    deposed = terminal.leader() or "server1"
-    for other in set(terminal.pids()) - {deposed}:
-        do("cut", deposed, other)
-    until(lambda: terminal.leader() not in {"", deposed})
-    do("heal")
-    until(terminal.is_well)
 
     deposed = do("isolate", "leader").split()[1]
     until(lambda: f"{deposed} is isolated" in terminal.output())
