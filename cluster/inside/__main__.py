@@ -12,7 +12,7 @@ from cluster.inside.power_loss import Shadow
 from cluster.inside.stand_ins import LabCalls, LabClock, LabNetwork, LabPath
 from nodestate.config.sources import load_config
 from nodestate.history.file import HistoryFile
-from nodestate.local.switches import with_switches
+from nodestate.local.switched import with_switches
 from nodestate.raft.core import Engine
 from nodestate.server import server
 from nodestate.storage import directory, disk

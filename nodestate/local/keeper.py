@@ -7,14 +7,13 @@ import asyncio
 import os
 import shlex
 import signal
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import aiohttp
 
-from nodestate.clock import SystemClock
 from nodestate.config.listening import CONTAINER_VARIABLE
 from nodestate.config.settings import split_address
 from nodestate.local.access import bootstrap, token_setup
@@ -22,18 +21,12 @@ from nodestate.local.alarms import LogAlarms, with_plain_advice
 from nodestate.local.cluster import (
     SERVING_S,
     LocalCluster,
-    describe_faults,
-    put_json,
     rpc_address,
     start_request,
     switches_path,
 )
 from nodestate.local.ending import ClusterError, call_at_end
 from nodestate.local.probe import (
-    DOWN,
-    POLL_S,
-    ask_leader,
-    ask_server,
     open_session,
     wait_for_leader,
 )
@@ -44,10 +37,10 @@ from nodestate.local.processes import (
     program_off_path,
     program_to_type,
 )
+from nodestate.local.reporter import Reporter
 from nodestate.local.stopping import wait_for_stop
 from nodestate.local.switches import SWITCHES_VARIABLE
 
-WATCH_S: Final = 0.25
 HTTP_VARIABLE: Final = "NODESTATE_HTTP"
 ACL_VARIABLE: Final = "NODESTATE_ACL_ENABLED"
 
@@ -151,7 +144,7 @@ class Keeper:
                     for guest in self._guests
                 ]
                 self._say(_greeting(self.cluster, leader, welcomes))
-                await self._watch(session, _Reporter(self.cluster, leader))
+                await self._watch(session, Reporter(self.cluster, leader))
             finally:
                 self._begin_to_stop()
 
@@ -204,7 +197,7 @@ class Keeper:
             if not process.is_running:
                 raise ClusterError(describe_exit(process))
 
-    async def _watch(self, session: aiohttp.ClientSession, reporter: _Reporter) -> None:
+    async def _watch(self, session: aiohttp.ClientSession, reporter: Reporter) -> None:
         """Start servers when other terminals ask for it, and report what happens to the servers."""
         running = set(self._processes)
         while True:
@@ -243,81 +236,6 @@ def _environment(
     if http_host:
         environment[HTTP_VARIABLE] = f"{http_host}:{split_address(files.http)[1]}"
     return environment
-
-
-class _Reporter:
-    """Prints a line when a server gets a fault or serves again, and when the leader changes."""
-
-    def __init__(self, cluster: LocalCluster, leader: ServerFiles) -> None:
-        self._cluster = cluster
-        self._faults: dict[str, list[str]] = {}
-        self._missed: set[str] = set()
-        self._leader: ServerFiles | None = leader
-        self._clock = SystemClock()
-        self._lost_s = 0.0
-
-    async def look(
-        self, session: aiohttp.ClientSession, pids: Mapping[str, int]
-    ) -> None:
-        """Report new faults, then ask the servers and report changes; a new fault ends this early.
-
-        The early return matters because a request to a server that has just been paused hangs for
-        longer than an election takes.
-        """
-        self._tell_faults(self._cluster.faults(pids))
-        asking = asyncio.create_task(self._ask_servers(session, pids))
-        try:
-            while not (asking.done() or self._has_untold_fault(pids)):
-                await asyncio.wait([asking], timeout=POLL_S)
-        finally:
-            asking.cancel()
-            await asyncio.wait([asking])
-        if not asking.cancelled():
-            asking.result()
-
-    def _has_untold_fault(self, pids: Mapping[str, int]) -> bool:
-        return self._cluster.faults(pids) != self._faults
-
-    def _tell_faults(self, faults: dict[str, list[str]]) -> None:
-        cluster = self._cluster
-        if self._leader and self._leader.name in faults:
-            self._leader = None
-            self._lost_s = self._clock.monotonic_s()
-        for name, words in faults.items():
-            if words != self._faults.get(name) and DOWN not in words:
-                cluster.say(describe_faults(name, words))
-        if faults != self._faults:
-            with suppress(OSError):  # a full disk must not end the cluster
-                put_json(cluster.faults_path, faults)
-        self._faults = faults
-        self._missed.update(faults)
-
-    async def _ask_servers(
-        self, session: aiohttp.ClientSession, pids: Mapping[str, int]
-    ) -> None:
-        cluster = self._cluster
-        # Poll often during an election, because its length is reported in tenths of a second.
-        await self._clock.sleep(WATCH_S if self._leader else POLL_S)
-
-        # Ask the last known leader first: while nothing changes, that is the only request.
-        healthy = [one for one in cluster.servers if one.name not in self._faults]
-        healthy.sort(key=lambda one: one != self._leader)
-        asked_s = self._clock.monotonic_s()
-        leader = await ask_leader(session, healthy)
-        if self._has_untold_fault(pids):
-            return  # report the fault before the election that it has caused
-        if self._leader and leader != self._leader:
-            self._lost_s = asked_s
-            if len(healthy) <= len(self._faults):
-                cluster.say(f"{self._leader.name} steps down: it has no majority")
-        if leader and leader != self._leader:
-            gap_s = self._clock.monotonic_s() - self._lost_s
-            cluster.say(f"{leader.name} leads, after {gap_s:.1f} s without a leader")
-        self._leader = leader
-        for files in [one for one in healthy if leader and one.name in self._missed]:
-            if (await ask_server(session, files)).is_serving:
-                self._missed.remove(files.name)
-                cluster.say(f"{files.name} serves again")
 
 
 def describe_exit(process: ServerProcess) -> str:

@@ -16,9 +16,10 @@ from nodestate.client import Client
 from nodestate.errors import NodestateError
 from nodestate.local.cluster import NODE_STOP_S, SERVING_S, LocalCluster
 from nodestate.local.ending import ClusterError
-from nodestate.local.keeper import WATCH_S, Welcome, describe_exit, shown
+from nodestate.local.keeper import Welcome, describe_exit, shown
 from nodestate.local.probe import POLL_S
 from nodestate.local.processes import ServerProcess, StartDeadline
+from nodestate.local.reporter import WATCH_S
 from nodestate.model.node import NodeStatus
 
 NAME: Final = "local"

@@ -20,7 +20,8 @@ from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import NodestateError
 from nodestate.local.cluster import LocalCluster, put_json, wait_until
 from nodestate.local.ending import ClusterError
-from nodestate.local.keeper import WATCH_S, Welcome
+from nodestate.local.keeper import Welcome
+from nodestate.local.reporter import WATCH_S
 from nodestate.system.portable import allow_open_files
 
 FILES_SPARE: Final = 256

@@ -1,10 +1,10 @@
 """Tests the parts that a server gets if its environment names a file of fault switches."""
 
+from nodestate.local.switched import with_switches
 from nodestate.local.switches import (
     FAULTS_NAME,
     IN_ORDER_NAME,
     SWITCHES_VARIABLE,
-    with_switches,
 )
 from nodestate.planning.randomness import SeededRandom, shuffled
 from nodestate.server.server import SYSTEM_PARTS

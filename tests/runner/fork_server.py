@@ -142,7 +142,7 @@ def load_ahead(arguments):
         find(arguments)
         if arguments[:1] == ["agent"]:
             import_module("nodestate.server.server")
-            import_module("nodestate.local.switches")
+            import_module("nodestate.local.switched")
             import_module("nodestate.languages.query.expressions").prepare()
         else:
             import_module("nodestate.client")

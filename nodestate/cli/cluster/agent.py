@@ -181,10 +181,10 @@ def _run_server(
 ) -> int:
     # Imported late: help, completion and usage errors do not need the server.
     with loading():
-        from nodestate.local import switches  # noqa: PLC0415  see above
+        from nodestate.local import switched  # noqa: PLC0415  see above
         from nodestate.server import server  # noqa: PLC0415  see above
 
-    parts = switches.with_switches(server.SYSTEM_PARTS, os.environ)
+    parts = switched.with_switches(server.SYSTEM_PARTS, os.environ)
     return server.run(config, greet, settings, parts)
 
 

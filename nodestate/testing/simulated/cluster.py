@@ -22,7 +22,7 @@ from nodestate.local.processes import (
     Setting,
     take_free_ports,
 )
-from nodestate.local.switches import SwitchedClock, SwitchedNetwork
+from nodestate.local.switched import SwitchedClock, SwitchedNetwork
 from nodestate.server import server
 from nodestate.system.logs import LogFeed
 from nodestate.system.tool_environment import bypassing_proxies, leading_to

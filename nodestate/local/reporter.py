@@ -1,0 +1,101 @@
+"""Tells the terminal of `nodestate up` of each fault and each election."""
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+import aiohttp
+
+from nodestate.clock import SystemClock
+from nodestate.local.cluster import (
+    LocalCluster,
+    describe_faults,
+    put_json,
+)
+from nodestate.local.probe import (
+    DOWN,
+    POLL_S,
+    ask_leader,
+    ask_server,
+)
+from nodestate.local.processes import (
+    ServerFiles,
+)
+
+WATCH_S: Final = 0.25
+
+
+class Reporter:
+    """Prints a line when a server gets a fault or serves again, and when the leader changes."""
+
+    def __init__(self, cluster: LocalCluster, leader: ServerFiles) -> None:
+        self._cluster = cluster
+        self._faults: dict[str, list[str]] = {}
+        self._missed: set[str] = set()
+        self._leader: ServerFiles | None = leader
+        self._clock = SystemClock()
+        self._lost_s = 0.0
+
+    async def look(
+        self, session: aiohttp.ClientSession, pids: Mapping[str, int]
+    ) -> None:
+        """Report new faults, then ask the servers and report changes; a new fault ends this early.
+
+        The early return matters because a request to a server that has just been paused hangs for
+        longer than an election takes.
+        """
+        self._tell_faults(self._cluster.faults(pids))
+        asking = asyncio.create_task(self._ask_servers(session, pids))
+        try:
+            while not (asking.done() or self._has_untold_fault(pids)):
+                await asyncio.wait([asking], timeout=POLL_S)
+        finally:
+            asking.cancel()
+            await asyncio.wait([asking])
+        if not asking.cancelled():
+            asking.result()
+
+    def _has_untold_fault(self, pids: Mapping[str, int]) -> bool:
+        return self._cluster.faults(pids) != self._faults
+
+    def _tell_faults(self, faults: dict[str, list[str]]) -> None:
+        cluster = self._cluster
+        if self._leader and self._leader.name in faults:
+            self._leader = None
+            self._lost_s = self._clock.monotonic_s()
+        for name, words in faults.items():
+            if words != self._faults.get(name) and DOWN not in words:
+                cluster.say(describe_faults(name, words))
+        if faults != self._faults:
+            with suppress(OSError):  # a full disk must not end the cluster
+                put_json(cluster.faults_path, faults)
+        self._faults = faults
+        self._missed.update(faults)
+
+    async def _ask_servers(
+        self, session: aiohttp.ClientSession, pids: Mapping[str, int]
+    ) -> None:
+        cluster = self._cluster
+        # Poll often during an election, because its length is reported in tenths of a second.
+        await self._clock.sleep(WATCH_S if self._leader else POLL_S)
+
+        # Ask the last known leader first: while nothing changes, that is the only request.
+        healthy = [one for one in cluster.servers if one.name not in self._faults]
+        healthy.sort(key=lambda one: one != self._leader)
+        asked_s = self._clock.monotonic_s()
+        leader = await ask_leader(session, healthy)
+        if self._has_untold_fault(pids):
+            return  # report the fault before the election that it has caused
+        if self._leader and leader != self._leader:
+            self._lost_s = asked_s
+            if len(healthy) <= len(self._faults):
+                cluster.say(f"{self._leader.name} steps down: it has no majority")
+        if leader and leader != self._leader:
+            gap_s = self._clock.monotonic_s() - self._lost_s
+            cluster.say(f"{leader.name} leads, after {gap_s:.1f} s without a leader")
+        self._leader = leader
+        for files in [one for one in healthy if leader and one.name in self._missed]:
+            if (await ask_server(session, files)).is_serving:
+                self._missed.remove(files.name)
+                cluster.say(f"{files.name} serves again")

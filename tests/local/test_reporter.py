@@ -1,0 +1,98 @@
+"""Tests what `nodestate up` tells its user of each fault and election."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from nodestate.local import reporter
+from nodestate.local.cluster import LocalCluster, write_configs
+from nodestate.local.probe import ServerAnswer
+
+PAUSED, ISOLATED = ["paused"], ["isolated"]
+
+
+@pytest.fixture
+def watched(tmp_path, monkeypatch):
+    """A reporter on three servers, of which the first leads; the test sets time and faults."""
+    seen = SimpleNamespace(said=[], faults={}, now_s=0)
+    configs = write_configs(tmp_path, 3, 4646, has_rpc=False)
+    cluster = LocalCluster(configs, tmp_path, seen.said.append)
+    cluster.faults_path.parent.mkdir()
+    clock = SimpleNamespace(monotonic_s=lambda: seen.now_s, sleep=AsyncMock())
+    monkeypatch.setattr(cluster, "faults", lambda _: seen.faults)
+    monkeypatch.setattr(reporter, "SystemClock", lambda: clock)
+    monkeypatch.setattr(reporter, "ask_server", AsyncMock(return_value=ServerAnswer()))
+    seen.servers = cluster.servers
+    seen.reporter = reporter.Reporter(cluster, cluster.servers[0])
+    return seen
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("looks", "told"),
+    [
+        ([({}, 1), ({}, 1)], []),
+        (
+            [({1: PAUSED}, 0), ({1: PAUSED}, 0), ({1: PAUSED}, 2), ({}, 2), ({}, 2)],
+            ["server1 is paused", "server2 leads, after 2.0 s without a leader", "server1 serves again"],
+        ),
+        (
+            [({2: ISOLATED, 3: ISOLATED}, 1), ({2: ISOLATED, 3: ISOLATED}, 0)],
+            ["server2 is isolated", "server3 is isolated", "server1 steps down: it has no majority"],
+        ),
+        ([({1: PAUSED, 2: ["down"]}, 0)], ["server1 is paused"]),
+        # A killed server stops answering before its process is seen to end.
+        ([({}, 0), ({1: ["down"]}, 3)], ["server3 leads, after 1.0 s without a leader"]),
+    ],
+)  # fmt: skip
+async def test_up_prints_each_fault_and_each_election_once(
+    watched, monkeypatch, looks, told
+):
+    for faults, leader in looks:
+        watched.now_s += 1
+        watched.faults = {f"server{number}": words for number, words in faults.items()}
+        files = [None, *watched.servers][leader]
+        monkeypatch.setattr(reporter, "ask_leader", AsyncMock(return_value=files))
+        await watched.reporter.look(None, {})
+
+    assert watched.said == told
+
+
+@pytest.mark.parametrize("hangs", [True, False])
+async def test_a_fault_during_a_leader_query_is_printed_before_the_election(
+    watched, monkeypatch, hangs
+):
+    async def ask_leader(*_):
+        if watched.faults:
+            watched.now_s += 1.5
+        else:
+            watched.faults = {"server1": PAUSED}
+            if hangs:
+                await asyncio.Event().wait()
+        return watched.servers[1]
+
+    monkeypatch.setattr(reporter, "ask_leader", ask_leader)
+
+    async with asyncio.timeout(10):
+        await watched.reporter.look(None, {})
+        await watched.reporter.look(None, {})
+
+    assert watched.said == [
+        "server1 is paused",
+        "server2 leads, after 1.5 s without a leader",
+    ]
+
+
+async def test_up_prints_faults_even_if_the_faults_file_cannot_be_written(
+    tmp_path, monkeypatch
+):
+    said = []
+    configs = write_configs(tmp_path, 1, 4646, has_rpc=False)
+    cluster = LocalCluster(configs, tmp_path, said.append)  # without a data directory
+    monkeypatch.setattr(cluster, "faults", Mock(return_value={"server1": PAUSED}))
+
+    await reporter.Reporter(cluster, cluster.servers[0]).look(None, {})
+
+    assert said == ["server1 is paused"]
