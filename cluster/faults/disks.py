@@ -4,6 +4,7 @@ The parameter `place` is any integer. It chooses a file, and a bit, byte or sect
 each modulo the number that there are.
 """
 
+import asyncio
 import errno
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import ExitStack
@@ -12,6 +13,7 @@ from typing import Any, Final, Literal
 from cluster.faults.catalogue import Act, fault
 from cluster.faults.processes import allow_to_die
 from cluster.inside.orders import JOURNAL, Action, DiskOrder, Effect
+from cluster.stage import Count
 
 SECTOR_BYTES: Final = 512
 HANGING_MS: Final = 30_000
@@ -19,6 +21,8 @@ HANGING_MS: Final = 30_000
 HANGING_S: Final = 0.3
 """How long real servers run with hanging syncs before a power loss. They must acknowledge nothing
 in that time."""
+GROWTH_S: Final = 1.0
+"""How long a full disk waits for a file that must grow, before it fails every write."""
 
 
 def slow_syncs(act: Act, by_ms: int, file: str = "") -> DiskOrder:
@@ -28,20 +32,42 @@ def slow_syncs(act: Act, by_ms: int, file: str = "") -> DiskOrder:
     )
 
 
-def _order(act: Act, action: Action, effect: Effect, **how: Any) -> None:
+def _order(act: Act, action: Action, effect: Effect, **how: Any) -> dict[str, Count]:
+    """Give an order to each target, and return how often each has met it."""
     order_id = f"{act.name}-{action}"
     order = DiskOrder(order_id=order_id, action=action, effect=effect, **how)
     what = "died in a write" if effect is Effect.TEAR else "met it"
     if effect is not Effect.DELAY:
         act.excuse(*act.targets)
-    for name in act.targets:
-        act.keep(act.stage.ordered(name, order), f"{name} {what}")
+    return {
+        name: act.keep(act.stage.ordered(name, order), f"{name} {what}")
+        for name in act.targets
+    }
 
 
 @fault(23)
 async def fill_disk(act: Act) -> AsyncIterator[None]:
-    """Leave no room on a disk; only a write that makes a file grow fails."""
-    _order(act, Action.WRITE, Effect.FAIL, errno=errno.ENOSPC, only_growth=True)
+    """Leave no room on a disk: a write fails if its file must grow, and after a second any write.
+
+    The journal's files are allocated ahead, so in a small scenario none grows. A file system that
+    copies on write needs room to overwrite them too.
+    """
+    action, effect = Action.WRITE, Effect.FAIL
+    counts = _order(act, action, effect, errno=errno.ENOSPC, only_growth=True)
+    every_write = DiskOrder(
+        order_id=f"{act.name}-overwrite",
+        action=action,
+        effect=effect,
+        errno=errno.ENOSPC,
+    )
+
+    async def fail_every_write() -> None:
+        await asyncio.sleep(GROWTH_S)
+        for name, count in counts.items():
+            if not count():
+                act.keep(act.stage.ordered(name, every_write), f"{name} met it")
+
+    act.callback(asyncio.create_task(fail_every_write()).cancel)
     yield
 
 

@@ -106,6 +106,16 @@ def test_an_unplayed_part_of_a_scenario_is_named_and_inconclusive(text, named, c
     assert "all promises were kept" not in out
 
 
+def test_a_full_disk_has_an_effect_although_no_file_has_to_grow(capsys):
+    text = """name = "a"
+duration_ms = 6000
+settings = { segment_bytes = 1048576 }
+workload = { operations_per_s = 30, nodes = 4 }
+steps = [{ at_ms = 2500, fault = "fill_disk", target = "leader", for_ms = 2000 }]
+"""
+    assert replay(text) == 0, capsys.readouterr().out
+
+
 RULE = f'do = "put_rule", {ORDER}, rule = "r", condition = "c", nodes = 1'
 
 
