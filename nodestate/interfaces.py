@@ -619,6 +619,9 @@ class Disk(Protocol):
     def map_file(self, name: str) -> MappedFile:
         """Map an existing file into memory."""
 
+    def free_bytes(self) -> int | None:
+        """Return the room on the directory's disk, or `None` if unknown; call it in `compute`."""
+
     def boot_id(self) -> bytes:
         """Return 16 bytes that change whenever unsynced writes may have been lost."""
 

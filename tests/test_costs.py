@@ -16,7 +16,8 @@ from nodestate.testing import simulated_cluster
 CALLS = {"write": 2140, "placement": 427, "small job": 6890}
 GROWTH_MAX = 0.1
 PACKAGE = Path(nodestate.__file__).parent
-NOT_OF_SERVERS = tuple(str(PACKAGE / name) for name in ("testing", "client"))
+NOT_OF_SERVERS = tuple(str(PACKAGE / name) for name in ("testing", "client", "local"))
+"""`local` has the fault switches, which a production server does not load."""
 NODE_COUNT = 120
 """So many that a search takes a sample of them."""
 JOB = """job "%s" {

@@ -25,6 +25,7 @@ from nodestate.cli.cluster.up import (
 )
 from nodestate.cli.flags import UsageError
 from nodestate.local.access import write_token
+from nodestate.local.breaking import inject
 from nodestate.local.cluster import (
     CONFIGS,
     LocalCluster,
@@ -32,6 +33,8 @@ from nodestate.local.cluster import (
     write_configs,
 )
 from nodestate.local.ending import EXIT_OK, ClusterError
+from nodestate.local.faults import ISOLATE, KILL, PAUSE, ServerFault
+from nodestate.local.healing import heal, restart, resume
 from nodestate.local.keeper import Keeper, shown
 
 LOCAL: Final = Path(__file__).parents[1] / "local"
@@ -64,19 +67,19 @@ def add_up(add: Add) -> None:
 
 def add_commands(add: Add) -> None:
     add_up(add)
-    command, local = partial(_add_command, add), LocalCluster
-    command("down", local.down, "stop them, from another terminal")
+    command = partial(_add_command, add)
+    command("down", LocalCluster.down, "stop them, from another terminal")
     switch = command("status", show_status, "say who leads, and how far each one is")
     switch("--live", help="again every second")
-    for name, meaning in (
-        ("kill", "end a server at once, with SIGKILL"),
-        ("pause", "stop a server in its tracks"),
-        ("resume", "let a paused server go on"),
+    for kind, meaning in (
+        (KILL, "end a server at once, with SIGKILL"),
+        (PAUSE, "stop a server in its tracks"),
+        (ISOLATE, "cut a server off from all others"),
     ):
-        command(name, partial(local.send_signal, verb=name), meaning, "server")
-    command("restart", local.restart, "stop a server if it runs; start it", "server")
-    command("isolate", local.isolate, "cut a server off from all others", "server")
-    switch = command("heal", local.heal, "end the faults of one server, or all")
+        command(kind, partial(_inject, kind=kind), meaning, "server")
+    command("resume", resume, "let a paused server go on", "server")
+    command("restart", restart, "stop a server if it runs; start it", "server")
+    switch = command("heal", heal, "end the faults of one server, or all")
     switch("server", action="store", nargs="?", default="", metavar="SERVER")
 
 
@@ -143,3 +146,7 @@ def _up(
     except UsageError as error:
         raise ClusterError(str(error)) from error
     Keeper(cluster, guests).run(fresh=fresh)
+
+
+def _inject(cluster: LocalCluster, server: str, kind: str) -> None:
+    inject(cluster, ServerFault(kind, server))

@@ -12,7 +12,6 @@ from cluster.inside.power_loss import Shadow
 from cluster.inside.stand_ins import LabCalls, LabClock, LabNetwork, LabPath
 from nodestate.config.sources import load_config
 from nodestate.history.file import HistoryFile
-from nodestate.local.switched import with_switches
 from nodestate.raft.core import Engine
 from nodestate.server import server
 from nodestate.storage import directory, disk
@@ -36,7 +35,6 @@ def run() -> int:
         make_history_file=lambda folder: HistoryFile(LabPath(folder)),
         make_network=LabNetwork,
     )
-    parts = with_switches(parts, os.environ)
     with (
         patch.object(Engine, "_apply_committed", lambda engine: delay.apply(engine)),  # noqa: PLW0108  only a function gets `self`
         _broken_on_purpose(os.environ.get(FLAW_VARIABLE, "")),

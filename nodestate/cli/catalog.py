@@ -16,7 +16,7 @@ from nodestate.cli.session import DECLARED, Command
 
 _DECLARATION: Final = re.compile(rb'\n@command\(\s*(?:"([^"]+)")?')
 _LISTED_FIRST: Final = (
-    "cluster/up", "cluster/local", "cluster/agent", "node/nodes",
+    "cluster/up", "cluster/local", "cluster/local_faults", "cluster/agent", "node/nodes",
     "inventory/registration", "inventory/probing", "inventory/node_watch", "inventory/outages",
     "node/node_agent", "node/metadata",
     "node/drains", "node/join_tokens", "node/conditions", "roll/roll", "node/node_pools",

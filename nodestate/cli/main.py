@@ -39,7 +39,7 @@ __all__ = ["main"]
 DESCRIPTION: Final = """\
 nodestate keeps a live record of your machines: which are up, which may take
 work, and who changed what. It is HashiCorp Nomad's Nodes API in Python, with
-event-sourced state in a replicated log built on PySyncObj."""
+event-sourced state in a replicated log built on parts of PySyncObj."""
 
 # Faster imports. These tricks change process-wide state, so only commands use them, never
 # library code.

@@ -70,7 +70,10 @@ GROUPS: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "local": {
         "The cluster of 'nodestate up'": "status log down",
-        "Break the cluster": "kill isolate pause silence",
+        "Break servers": "storm kill pause skew-clock",
+        "Break the links between servers": "partition slow-link isolate",
+        "Break disks": "slow-disk fill-disk fail-disk wipe",
+        "Break nodes": "silence",
         "Repair the cluster": "heal restart resume revive",
     },
     "job": {

@@ -17,6 +17,8 @@ from nodestate.formats.sealing import PRIVATE_PREFIX
 from nodestate.formats.secret import Secret
 
 ENVIRONMENT_PREFIX: Final = "NODESTATE_"
+SWITCHES_VARIABLE: Final = "NODESTATE_FAULT_SWITCHES"
+"""The environment variable that names the fault switches of a server of `up` or of a test."""
 SECRET_SETTINGS: Final = frozenset({"cluster_keys"})
 """Settings that may come only from the environment, and are never shown."""
 NAME_LISTS: Final = frozenset(

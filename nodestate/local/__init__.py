@@ -8,11 +8,15 @@ the servers, add a `keeper.Guest`. The keeper's children are in a process group 
 the keeper ends, even by SIGKILL. With ACLs, the keeper bootstraps them first (`access`).
 
 Commands in other terminals act on the cluster through `cluster`. They use signals, and files beside
-the data directories: the keeper's lock, and requests to start a server. A server has a *fault*
-while it is down, paused, or isolated from its peers.
+the data directories: the keeper's lock, requests to start a server, and the `fault_list`.
 
-This package deals with servers only from outside: through their configuration files and signals
-(`processes`), through a shared file that isolates a server or skews its clock (`switches`), and
-over HTTP (`probe`). `nodestate.testing` and the lab (the repository's `cluster/`) use these three
-modules as well.
+`faults` declares every kind of *fault* of a server in one table. A fault begins (`breaking`) and
+ends (`healing`) as a change of the list, from which a pure function computes each server's
+`switches`: numbers in a shared file, which the server's `switched` parts obey. Only killing and
+pausing need a signal instead. The keeper ends faults whose time is over, and its `reporter` tells
+the terminal and the servers of each. `storm` draws faults from a seed.
+
+Apart from `switched`, this package deals with servers only from outside: through their
+configuration files and signals (`processes`), and over HTTP (`probe`, `members`).
+`nodestate.testing` uses these modules and the same faults. A production server loads none of this.
 """

@@ -17,7 +17,7 @@ import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
+from signal import SIGCONT, SIGKILL, SIGTERM
 from typing import Final, NamedTuple
 
 import msgspec
@@ -26,12 +26,25 @@ import psutil
 from nodestate.clock import SystemClock
 from nodestate.errors import TextError
 from nodestate.formats.texts import read_text
-from nodestate.local import switches
 from nodestate.local.ending import ClusterError, ignoring_closed_output
+from nodestate.local.fault_list import FaultList
+from nodestate.local.faults import (
+    FOLLOWER,
+    ISOLATE,
+    KILL,
+    LEADER,
+    PAUSE,
+    ServerFault,
+    possible_leaders,
+    prefer_unharmed,
+    taken_out,
+)
+from nodestate.local.members import MemberReport, ask_members
 from nodestate.local.probe import (
     DOWN,
     LEADERLESS,
     NO_ANSWER,
+    NO_MEMBER,
     POLL_S,
     ServerAnswer,
     Standing,
@@ -39,13 +52,11 @@ from nodestate.local.probe import (
     ask_server,
     ask_standing,
     open_session,
-    wait_for_leader,
 )
 from nodestate.local.processes import (
     STOP_S,
     ServerFiles,
     Setting,
-    StartDeadline,
     is_port_free,
     lay_out,
     program_to_type,
@@ -53,13 +64,8 @@ from nodestate.local.processes import (
     take_free_ports,
 )
 from nodestate.local.stopping import is_saving, wait_for_stop
-from nodestate.local.switches import LOCK_NAME
-from nodestate.system.portable import writing_whole
+from nodestate.local.switches import FAULTS_NAME, LOCK_NAME
 
-LEADER: Final = "leader"
-FOLLOWER: Final = "follower"
-PAUSED: Final = "paused"
-ISOLATED: Final = "isolated"
 CONFIGS: Final = "server*.toml"
 SECRET_NAME: Final = "rehearsal.token"  # noqa: S105  a file's name
 """The name of the file that holds `takeover.rehearsal.Rehearsal.secret`.
@@ -77,11 +83,12 @@ tells the servers."""
 KEEPER_STOP_S: Final = NODE_STOP_S + STOP_S + 5.0
 SERVING_S: Final = 60.0
 ELECTION_S_MAX: Final = 10.0
-SIGNALS: Final = {"kill": SIGKILL, "pause": SIGSTOP, "resume": SIGCONT}
 _FAULT_OF_STATUS: Final[Mapping[str, str]] = {
-    psutil.STATUS_STOPPED: PAUSED,
-    psutil.STATUS_ZOMBIE: DOWN,
+    psutil.STATUS_STOPPED: PAUSE,
+    psutil.STATUS_ZOMBIE: KILL,
 }
+_SHOWN_AS_ROLE: Final = (KILL, PAUSE, ISOLATE)
+"""The faults that `local status` shows in place of a server's role."""
 _KEEPER_WORDS: Final = frozenset({"up", "cluster.up"})
 """The command line of a keeper has one of these words."""
 
@@ -150,8 +157,8 @@ def _read_settings(path: Path, directory: Path) -> ServerFiles:
 class LocalCluster:
     """A cluster on this machine, given by its servers' configuration files.
 
-    Its methods find, stop, pause, isolate and restart the servers, from any terminal. Relative
-    paths in the configuration files start at `directory`.
+    Its methods find, start and stop the servers, and say which faults they have, from any
+    terminal. Relative paths in the configuration files start at `directory`.
     """
 
     def __init__(
@@ -162,6 +169,8 @@ class LocalCluster:
         wording: Wording = INSTALLED,
     ) -> None:
         self.servers = [_read_settings(path, directory) for path in configs]
+        self.names = [files.name for files in self.servers]
+        self.injected = FaultList(self.servers)
         self.say = ignoring_closed_output(say)
         """Prints a progress message. If the output is closed, the message is dropped and the work
         goes on."""
@@ -169,7 +178,7 @@ class LocalCluster:
         """Prints output that the user asked for. Unlike `say`, it fails at a closed pipe."""
         self.wording = wording
         self._lock = self.servers[0].data_dir.with_name(LOCK_NAME)
-        self.faults_path = self._lock.with_name(switches.FAULTS_NAME)
+        self.faults_path = self._lock.with_name(FAULTS_NAME)
         self.requests_path = self._lock.with_name("cluster.requests")
         """The directory for requests to simulated nodes. It exists while the keeper has such
         nodes."""
@@ -202,28 +211,46 @@ class LocalCluster:
         except TextError as error:
             raise ClusterError(f"cannot read the management token: {error}") from error
 
-    def faults(self, pids: Mapping[str, int] | None = None) -> dict[str, list[str]]:
-        """Return the faults (`down`, `paused`, `isolated`) of each server that has any, by name."""
-        pids = self.pids() if pids is None else pids
-        found = {}
-        for files in self.servers:
-            words = [DOWN]
-            with suppress(KeyError, psutil.Error):
-                fault = _FAULT_OF_STATUS.get(psutil.Process(pids[files.name]).status())
-                words = [fault] if fault else []
-            if switches.is_isolated(switches_path(files)):
-                words.append(ISOLATED)
-            found[files.name] = words
-        return {name: words for name, words in found.items() if words}
+    def faults(self, pids: Mapping[str, int] | None = None) -> list[ServerFault]:
+        """Return the faults that the servers have now, in the order of the servers.
+
+        Whether a server is down or paused is read from its process, and not from the injected
+        faults: a server may crash, and a user may send it signals by hand.
+        """
+        of_processes = self.process_faults(self.pids() if pids is None else pids)
+        injected = self.injected.read()
+        found = []
+        for name in self.names:
+            own = [one for one in injected if one.server == name]
+            if kind := of_processes[name]:
+                recorded = (one for one in own if one.kind == kind)
+                found.append(next(recorded, ServerFault(kind, name)))
+            found += [one for one in own if one.traits.hits != "process"]
+        return found
+
+    def process_faults(self, pids: Mapping[str, int]) -> dict[str, str]:
+        """Return for each server `KILL` if its process is gone, `PAUSE` if it is frozen, or ""."""
+        kinds = dict.fromkeys(self.names, KILL)
+        for name, pid in pids.items():
+            with suppress(psutil.Error):
+                kinds[name] = _FAULT_OF_STATUS.get(psutil.Process(pid).status(), "")
+        return kinds
+
+    def describe(self, fault: ServerFault) -> str:
+        """Return a sentence such as `server1 is paused, 8s left`."""
+        return fault.shown(self.names, SystemClock().monotonic_s()).title
+
+    def refusal(self, reason: str) -> ClusterError:
+        """Return an error that gives `reason`, and then names all faults."""
+        return ClusterError("; ".join([reason, *map(self.describe, self.faults())]))
 
     def _forget_faults(self) -> None:
         """Remove the files that record faults and requests to simulated nodes.
 
         This must not create any file: `up` may be removing the directory at the same time.
         """
-        own = *map(switches_path, self.servers), *map(_role_path, self.servers)
-        for path in (self.faults_path, *own):
-            path.unlink(missing_ok=True)
+        self.injected.forget()
+        self.faults_path.unlink(missing_ok=True)
         shutil.rmtree(self.requests_path, ignore_errors=True)
 
     # For the keeper
@@ -315,153 +342,46 @@ class LocalCluster:
         self._forget_faults()
         self.say("stopped" if keeper or left_behind else "not running")
 
-    def send_signal(self, server: str, verb: str) -> None:
-        """Kill, pause or resume a server, and wait until its process is in the new state."""
-        is_resume = verb == "resume"
-        files = self.find_broken(server, PAUSED) if is_resume else self._victim(server)
-        name, pid, before = files.name, self._pid(files.name), self.faults()
-        paused = [one for one, words in before.items() if PAUSED in words]
-        if verb == "pause" and name in paused:
-            self.say(f"Warning: {name} is already paused")
-        elif is_resume and name not in paused:
-            self._mend_nothing(server, f"{name} is not paused", paused)
-        else:
-            os.kill(pid, SIGNALS[verb])
-            wait_until(lambda: self.faults().get(name) != before.get(name))
-            self.say(f"{verb} {name}, process {pid}")
-
-    def isolate(self, server: str) -> None:
-        """Cut a server off from its peers until `heal`, also across its restarts."""
-        if len(self.servers) == 1:
-            raise ClusterError("a single server has no peers to be isolated from")
-        files = self._victim(server)
-        name, path = files.name, switches_path(files)
-        if switches.is_isolated(path):
-            self.say(f"Warning: {name} is already isolated")
-            return
-        if switches.SWITCHES_VARIABLE not in psutil.Process(self._pid(name)).environ():
-            raise ClusterError(f"{name} was not started by `{self.wording.up}`")
-        switches.Switches(path).set(is_isolated=True)
-        self.say(f"isolated {name} from the other servers")
-
-    def _victim(self, server: str) -> ServerFiles:
-        """Find the server that is to get a fault, and record the name or role that selected it.
-
-        `find_broken` reads that record, so that a later `heal leader` finds the former leader. A
-        server that has a fault already keeps its earlier record.
-        """
-        files = self.find(server)
-        if files in self._healthy():
-            with suppress(OSError):  # on a full disk, the user must give its name
-                _role_path(files).write_text(server)
-        return files
-
-    def _mend_nothing(self, server: str, reason: str, broken: Collection[str]) -> None:
-        """Warn that the chosen server has nothing to repair, or fail if the choice may be wrong.
-
-        It may be wrong if `server` is a role and there are `broken` servers: the user may have
-        meant one of those.
-        """
-        if broken and server in {LEADER, FOLLOWER}:
-            raise self._refusal(reason)
-        self.say(f"Warning: {reason}")
-
-    def _pid(self, name: str) -> int:
+    def pid_of(self, name: str) -> int:
         if pid := self.pids().get(name):
             return pid
         raise ClusterError(f"{name} is not running")
 
-    def _refusal(self, reason: str) -> ClusterError:
-        faults = [describe_faults(*pair) for pair in self.faults().items()]
-        return ClusterError("; ".join([reason, *faults]))
-
-    def restart(self, server: str) -> None:
-        """Start or restart a server, and wait until it answers.
-
-        This does not wait for a leader, since a server on its own may find none.
-        """
-        files = self.find_broken(server)
-        self._start(files)
-
-        async def is_answering() -> bool:
-            async with open_session(self.token) as session:
-                answer = await ask_server(session, files)
-            return not answer.problem.startswith(NO_ANSWER)
-
-        deadline = StartDeadline(SERVING_S, lambda: self.pids().values())
-        while not asyncio.run(is_answering()):
-            self._expect_running([files])
-            if deadline.is_over():
-                raise ClusterError(f"{files.name} {NO_ANSWER} within {SERVING_S:g} s")
-            time.sleep(POLL_S)
-        if switches.is_isolated(switches_path(files)):
-            self.say(f"{files.name} stays isolated until `heal`")
-
-    def _start(self, files: ServerFiles) -> None:
-        """Ask the process of `up` to start a server, so that it is stopped with the others.
-
-        A server that is running is stopped first.
-        """
+    def require_keeper(self) -> None:
+        """Raise `ClusterError` unless a process of `up` is there to start servers."""
         if not self.keeper_pid():
             raise ClusterError(
                 f"these servers were not started by `{self.wording.up}`, so this "
                 "command cannot restart them"
             )
+
+    def start(self, files: ServerFiles) -> None:
+        """Ask the process of `up` to start a server, so that it is stopped with the others.
+
+        A server that is running is stopped first.
+        """
         old = self.pids().get(files.name)
-        # Make the request before stopping the server: a keeper with no server and no request may
-        # exit.
+        # Make the request before stopping the server, or `up` would report the stop as a crash.
         start_request(files).touch()
         if old is not None:
             self._stop(old)
+        self.wait_for_start(files, old)
+
+    def wait_for_start(self, files: ServerFiles, old: int | None) -> None:
+        """Wait until a server has a process other than `old`."""
         if not wait_until(lambda: self.pids().get(files.name, old) != old):
             raise ClusterError(f"{files.name} was not started within {STOP_S:g} s")
+        # If `up` was already starting the server, the request is left, and would undo a later kill.
+        start_request(files).unlink(missing_ok=True)
         self.say(f"started {files.name}, process {self.pids().get(files.name)}")
 
-    def _expect_running(self, servers: Sequence[ServerFiles]) -> None:
+    def expect_running(self, servers: Sequence[ServerFiles]) -> None:
+        """Raise `ClusterError` if one of these servers neither runs nor is about to be started."""
+        unrequested = [one for one in servers if not start_request(one).exists()]
         running = self.pids()
-        for files in servers:
+        for files in unrequested:
             if files.name not in running:
-                raise ClusterError(f"{files.name} has exited; see {files.log_path}")
-
-    def heal(self, server: str = "") -> None:
-        """End the faults of one server or of all, and wait until the healthy servers serve."""
-        running = self.pids()
-        if not (running or self.keeper_pid()):
-            raise ClusterError(
-                f"no server is running; `{self.wording.up}` starts all of them"
-            )
-        chosen = [self.find_broken(server)] if server else self.servers
-        if server and chosen[0] in self._healthy():
-            self._mend_nothing(server, f"{chosen[0].name} has no fault", self.faults())
-            return
-        for files in chosen:
-            if switches.is_isolated(path := switches_path(files)):
-                switches.Switches(path).set(is_isolated=False)
-            if files.name in running:
-                os.kill(running[files.name], SIGCONT)
-            else:
-                self._start(files)
-        healed = f"healed {chosen[0].name}" if server else "healed"
-        healthy = self._healthy() if server else chosen
-        if 2 * len(healthy) <= len(self.servers):
-            self.say(f"{healed}, but there is no majority yet")
-            return
-        try:
-            asyncio.run(self._until_serving(healthy))
-        except TimeoutError as error:
-            raise ClusterError(f"not healed: {error}") from error
-        self.say(healed)
-
-    async def _until_serving(self, servers: Sequence[ServerFiles]) -> None:
-        async with open_session(self.token) as session:
-            await wait_for_leader(
-                session,
-                servers,
-                within_s=SERVING_S,
-                check=lambda: self._expect_running(servers),
-                pids=lambda: self.pids().values(),
-                advise=self.say,
-            )
+                raise self.refusal(f"{files.name} has exited, see {files.log_path}")
 
     def pids(self) -> dict[str, int]:
         """Return the process id of each running server of this cluster, by server name."""
@@ -492,8 +412,11 @@ class LocalCluster:
                 f"this cluster runs in another {kind} namespace; run the command there"
             )
 
-    def find(self, name: str) -> ServerFiles:
-        """Return the server called `name`, or a healthy one in the role `leader` or `follower`."""
+    def find(self, name: str, *, but: str = "") -> ServerFiles:
+        """Return the server called `name`, or one in the role `leader` or `follower`.
+
+        The follower is not the server called `but`.
+        """
         known = {files.name: files for files in self.servers}
         if name in known:
             return known[name]
@@ -501,67 +424,75 @@ class LocalCluster:
             names = ", ".join(known)
             raise ClusterError(f"no server is called {name!r}; the servers are {names}")
         leader = asyncio.run(self._wait_for_election())
+        if name == LEADER and leader:
+            return leader
+        faults = self.faults()
+        excluded = {*taken_out(faults), but, leader.name if leader else ""}
+        followers = [one for one in self.names if one not in excluded]
+        if name == LEADER or not followers:
+            raise self.refusal(f"there is no {name} at the moment")
         # Choose the last follower, because clients and the web page ask the first server first.
-        found = [one for one in self._healthy() if (one == leader) == (name == LEADER)]
-        if not found:
-            raise self._refusal(f"there is no {name} at the moment")
-        return found[-1]
+        return known[prefer_unharmed(followers, faults)[-1]]
 
-    def find_broken(self, name: str, fault: str = "") -> ServerFiles:
-        """Like `find`, but a role means the faulty server that had this role when it got its fault.
+    def find_broken(self, name: str, kind: str = "") -> ServerFiles:
+        """Like `find`, but a role means the faulty server that had this role when it got a fault.
 
-        If `fault` is given, only servers with that fault count. If there is no such server, the
-        result is that of `find`.
+        If `kind` is given, only servers with a fault of that kind count. If there is no such
+        server, the result is that of `find`.
         """
-        broken = {
-            one for one, words in self.faults().items() if not fault or fault in words
-        }
-        for files in self.servers:
-            with suppress(FileNotFoundError):
-                if files.name in broken and _role_path(files).read_text() == name:
-                    return files
+        faults = [one for one in self.faults() if kind in {"", one.kind}]
+        for injected in self.injected.read():
+            ends = injected.server, injected.other
+            for typed, server in zip(injected.typed, ends, strict=True):
+                if typed == name and any(one.involves(server) for one in faults):
+                    return self.find(server)
         return self.find(name)
 
-    def _healthy(self) -> list[ServerFiles]:
-        faults = self.faults()
-        return [files for files in self.servers if files.name not in faults]
+    async def ask_leader(self) -> ServerFiles | None:
+        """Return the leader, unless a fault will cost it its majority; this does not wait."""
+        possible = possible_leaders(self.faults(), self.names)
+        async with open_session() as session:
+            return await ask_leader(
+                session, [one for one in self.servers if one.name in possible]
+            )
 
     async def _wait_for_election(self) -> ServerFiles | None:
-        """Return the leader among the healthy servers; wait only if they are a majority."""
-        healthy = self._healthy()
+        """Return the leader; wait for one only if the faults allow an election."""
         with suppress(TimeoutError):
-            async with open_session() as session, asyncio.timeout(ELECTION_S_MAX):
-                while True:
-                    leader = await ask_leader(session, healthy)
-                    if leader or 2 * len(healthy) <= len(self.servers):
+            async with asyncio.timeout(ELECTION_S_MAX):
+                while possible_leaders(self.faults(), self.names):
+                    if leader := await self.ask_leader():
                         return leader
                     await asyncio.sleep(POLL_S)
         return None
 
+    async def ask_members(self) -> dict[str, MemberReport]:
+        """Return the members' reports by name, or nothing if there is no leader."""
+        leader = await self._wait_for_election()
+        async with open_session() as session:
+            return await ask_members(session, [leader] if leader else [])
+
     async def ask_all(self) -> tuple[list[Standing], list[str]]:
-        """Return each server's Raft status, and a line about each server that does not serve."""
+        """Return each server's Raft status, and a line for each fault and each server in trouble."""
         faults = self.faults()
 
         async def ask(files: ServerFiles) -> tuple[Standing, str]:
-            words = faults.get(files.name, [])
+            own = [one for one in faults if one.server == files.name]
             standing, answer = Standing(), ServerAnswer(problem=NO_ANSWER)
-            if PAUSED not in words:  # a paused server would only keep us waiting
+            # A paused server would only keep us waiting.
+            if all(one.kind != PAUSE for one in own):
                 standing, answer = await asyncio.gather(
                     ask_standing(session, files.url), ask_server(session, files)
                 )
-            role = standing.role
-            # With ACLs the Raft status needs a token. Without one, infer the role from the probe.
-            if role == DOWN and not answer.problem.startswith(NO_ANSWER):
-                role = LEADER if answer.leader == files.peer else FOLLOWER
-            if role == FOLLOWER and answer.problem.endswith(LEADERLESS):
-                role = LEADERLESS
-            standing = msgspec.structs.replace(standing, role=",".join(words) or role)
-            problem = answer.problem or ", ".join(words)
-            return standing, problem and f"{files.name}: {problem}"
+            states = [one.state for one in own if one.kind in _SHOWN_AS_ROLE]
+            role = ",".join(states) or _role(files, standing, answer)
+            problem = answer.problem and f"{files.name}: {answer.problem}"
+            return msgspec.structs.replace(standing, role=role), problem
 
         async with open_session(self.token) as session:
             found = await asyncio.gather(*map(ask, self.servers))
-        return [one for one, _ in found], [line for _, line in found if line]
+        problems = [line for _, line in found if line]
+        return [one for one, _ in found], [*map(self.describe, faults), *problems]
 
     def _stop(self, pid: int) -> None:
         with suppress(ProcessLookupError):
@@ -579,6 +510,18 @@ class LocalCluster:
             for files in self.servers
             if files.name in pids and is_saving(files, pids[files.name])
         }
+
+
+def _role(files: ServerFiles, standing: Standing, answer: ServerAnswer) -> str:
+    role = standing.role
+    # With ACLs the Raft status needs a token. Without one, infer the role from the probe.
+    if role == DOWN and not answer.problem.startswith(NO_ANSWER):
+        role = LEADER if answer.leader == files.peer else FOLLOWER
+    if NO_MEMBER in answer.problem:
+        return "removed"
+    if role == FOLLOWER and answer.problem.endswith(LEADERLESS):
+        return LEADERLESS
+    return role
 
 
 def hosts_in(address: str) -> list[str]:
@@ -634,25 +577,8 @@ def _read_holder(lock: Path) -> _Holder | None:
     return None
 
 
-def put_json(path: Path, value: object) -> None:
-    with writing_whole(path, 0o666, is_synced=False) as file:
-        file.write(msgspec.json.encode(value))
-
-
 def start_request(files: ServerFiles) -> Path:
     return files.data_dir.with_suffix(".start")
-
-
-def switches_path(files: ServerFiles) -> Path:
-    return files.data_dir.with_suffix(".switches")
-
-
-def _role_path(files: ServerFiles) -> Path:
-    return files.data_dir.with_suffix(".role")
-
-
-def describe_faults(name: str, words: Sequence[str]) -> str:
-    return f"{name} is {' and '.join(words)}"
 
 
 def rpc_address(files: ServerFiles) -> str:

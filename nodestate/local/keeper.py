@@ -14,8 +14,9 @@ from typing import Final, NamedTuple
 
 import aiohttp
 
+from nodestate.clock import SystemClock
 from nodestate.config.listening import CONTAINER_VARIABLE
-from nodestate.config.settings import split_address
+from nodestate.config.settings import SWITCHES_VARIABLE, split_address
 from nodestate.local.access import bootstrap, token_setup
 from nodestate.local.alarms import LogAlarms, with_plain_advice
 from nodestate.local.cluster import (
@@ -23,10 +24,13 @@ from nodestate.local.cluster import (
     LocalCluster,
     rpc_address,
     start_request,
-    switches_path,
 )
 from nodestate.local.ending import ClusterError, call_at_end
+from nodestate.local.fault_list import switches_of, switches_path
+from nodestate.local.faults import KILL, WIPE
+from nodestate.local.healing import end_overdue
 from nodestate.local.probe import (
+    POLL_S,
     open_session,
     wait_for_leader,
 )
@@ -39,7 +43,6 @@ from nodestate.local.processes import (
 )
 from nodestate.local.reporter import Reporter
 from nodestate.local.stopping import wait_for_stop
-from nodestate.local.switches import SWITCHES_VARIABLE
 
 HTTP_VARIABLE: Final = "NODESTATE_HTTP"
 ACL_VARIABLE: Final = "NODESTATE_ACL_ENABLED"
@@ -60,7 +63,12 @@ Guest = Callable[[LocalCluster], AbstractAsyncContextManager[Welcome]]
 serve, and left before they stop."""
 
 _WITHOUT_GUESTS: Final = ("node register -external -name first", "node status")
-_WITH_ANY_CLUSTER: Final = ("local kill leader", "local log", "local heal")
+_WITH_ANY_CLUSTER: Final = (
+    "local kill leader",
+    "local log",
+    "local heal",
+    "local storm",
+)
 
 
 class Keeper:
@@ -144,7 +152,12 @@ class Keeper:
                     for guest in self._guests
                 ]
                 self._say(_greeting(self.cluster, leader, welcomes))
-                await self._watch(session, Reporter(self.cluster, leader))
+                async with asyncio.TaskGroup() as group:
+                    # Two tasks, because watching can hang on a server that does not answer.
+                    group.create_task(self._end_faults_in_time())
+                    group.create_task(
+                        self._watch(session, Reporter(self.cluster, leader))
+                    )
             finally:
                 self._begin_to_stop()
 
@@ -169,6 +182,10 @@ class Keeper:
             return
         self._is_stopping = True
         self._say("stopping")
+        with suppress(
+            OSError
+        ):  # the guests need a working cluster for their last calls
+            self.cluster.injected.set_switches([])
         for process in self._processes:
             if process.is_running:
                 process.thaw()  # paused, it would miss guests' last calls and SIGTERM
@@ -197,6 +214,13 @@ class Keeper:
             if not process.is_running:
                 raise ClusterError(describe_exit(process))
 
+    async def _end_faults_in_time(self) -> None:
+        clock = SystemClock()
+        while True:
+            pids = {x.files.name: x.pid for x in self._processes if x.is_running}
+            end_overdue(self.cluster, pids, clock.monotonic_s())
+            await clock.sleep(POLL_S)
+
     async def _watch(self, session: aiohttp.ClientSession, reporter: Reporter) -> None:
         """Start servers when other terminals ask for it, and report what happens to the servers."""
         running = set(self._processes)
@@ -208,17 +232,29 @@ class Keeper:
                     continue
                 if start_request(files).exists() and is_port_free(files.http):
                     self._say(f"starting {files.name} again")
-                    start_request(files).unlink()
                     self._start_and_follow(process)
+                    # Only now: a command takes a server with neither for one that has exited.
+                    start_request(files).unlink(missing_ok=True)
                     running.add(process)
                 elif process in running:
                     running.remove(process)
-                    program = program_to_type()
-                    heal = f"{program} local heal -address={files.url} {files.name}"
-                    how = describe_exit(process)
-                    gap = "\n" if "\n" in how else "; "
-                    self._say(f"{how}{gap}to start it again: {heal}")
+                    self._tell_exit(process)
             await reporter.look(session, {one.files.name: one.pid for one in running})
+
+    def _tell_exit(self, process: ServerProcess) -> None:
+        """Say why a server has ended and how to start it, unless it will start by itself."""
+        files = process.files
+        own = [one for one in self.cluster.injected.read() if one.server == files.name]
+        if any(x.kind == WIPE or (x.kind == KILL and x.ends_at_s) for x in own):
+            return  # the reporter names the fault
+        switches = switches_of(files)
+        if switches and switches.has_failed:
+            self._say(f"{files.name} has stopped, because it cannot write its journal")
+            return
+        heal = f"{program_to_type()} local heal -address={files.url} {files.name}"
+        how = describe_exit(process)
+        gap = "\n" if "\n" in how else "; "
+        self._say(f"{how}{gap}to start it again: {heal}")
 
 
 def _environment(

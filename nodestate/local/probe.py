@@ -24,6 +24,8 @@ VOTING_POLL_S: Final = 0.1
 DOWN: Final = "down"
 LEADERLESS: Final = "no leader"
 """The text with which a server's health check says that it knows no leader."""
+NO_MEMBER: Final = "not a member"
+"""The text with which a server's health check begins to say that it was removed."""
 NO_ANSWER: Final = "does not answer"
 
 
@@ -139,11 +141,14 @@ async def wait_for_leader(
     servers: Sequence[ServerFiles],
     *,
     within_s: float,
+    awaited: Sequence[ServerFiles] | None = None,
     check: Callable[[], None] = lambda: None,
     pids: Callable[[], Iterable[int]] = tuple,
     advise: Callable[[str], None] | None = None,
 ) -> ServerFiles:
     """Return the leader once every server serves and all agree on the leader.
+
+    With `awaited`, only the leader and those of the servers have to serve.
 
     `check` is called before each round of probes, and may raise. Time in which one of `pids` is
     busy does not count towards `within_s`. Raises `TimeoutError` with each server's last answer.
@@ -158,9 +163,11 @@ async def wait_for_leader(
     while True:
         check()
         answers = await asyncio.gather(*(ask_server(session, one) for one in servers))
-        for files in servers:
-            if set(answers) == {ServerAnswer(files.peer)}:
-                return files
+        answer_of = dict(zip(servers, answers, strict=True))
+        for leader in servers:
+            asked = servers if awaited is None else [leader, *awaited]
+            if all(answer_of[one] == ServerAnswer(leader.peer) for one in asked):
+                return leader
         if advise and not advice and now_s() - diagnosed_s > DIAGNOSIS_INTERVAL_S:
             advice = await _ask_about_lost_majority(session, servers)
             diagnosed_s = now_s()
@@ -169,7 +176,7 @@ async def wait_for_leader(
         if deadline.is_over():
             said = "; ".join(
                 f"{files.name}: {answer.problem or f'follows {answer.leader}'}"
-                for files, answer in zip(servers, answers, strict=True)
+                for files, answer in answer_of.items()
             )
             raise TimeoutError(
                 f"the servers did not all become ready under one leader within {within_s:g} s ({said})\n{advice}".rstrip()

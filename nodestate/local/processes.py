@@ -149,6 +149,18 @@ def _toml_lines(values: Mapping[str, Setting]) -> Iterable[str]:
     return (f"{key} = {json.dumps(value)}" for key, value in values.items())
 
 
+def empty_data_dir(files: ServerFiles) -> None:
+    """Empty the data directory of a server that does not run."""
+    directory = files.data_dir.resolve()
+    aside = directory.with_name(f".{directory.name}.wiped")
+    shutil.rmtree(aside, ignore_errors=True)
+    # Move all files at once: a server does not start if an interruption leaves it only some.
+    with suppress(FileNotFoundError):
+        directory.rename(aside)
+    directory.mkdir(0o700)
+    shutil.rmtree(aside, ignore_errors=True)
+
+
 def program_off_path() -> Path | None:
     """Return the path of this installation's `nodestate` program, if it is not on the `PATH`.
 
@@ -302,6 +314,10 @@ class ServerProcess:
         assert self._process is not None, f"{self.files.name} was never started"
         self._process.kill()
         return self._process.wait()
+
+    def wipe(self) -> None:
+        """Remove all data of the server, which must not run."""
+        empty_data_dir(self.files)
 
     def freeze(self) -> None:
         """Send SIGSTOP."""

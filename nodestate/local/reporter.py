@@ -8,13 +8,10 @@ from typing import Final
 import aiohttp
 
 from nodestate.clock import SystemClock
-from nodestate.local.cluster import (
-    LocalCluster,
-    describe_faults,
-    put_json,
-)
+from nodestate.local.cluster import LocalCluster
+from nodestate.local.fault_list import put_json
+from nodestate.local.faults import KILL, ServerFault, possible_leaders, taken_out
 from nodestate.local.probe import (
-    DOWN,
     POLL_S,
     ask_leader,
     ask_server,
@@ -22,16 +19,17 @@ from nodestate.local.probe import (
 from nodestate.local.processes import (
     ServerFiles,
 )
+from nodestate.local.switches import FaultsSeen
 
 WATCH_S: Final = 0.25
 
 
 class Reporter:
-    """Prints a line when a server gets a fault or serves again, and when the leader changes."""
+    """Prints a line when a fault begins or ends, when a server serves again, and when the leader changes."""
 
     def __init__(self, cluster: LocalCluster, leader: ServerFiles) -> None:
         self._cluster = cluster
-        self._faults: dict[str, list[str]] = {}
+        self._faults: list[ServerFault] = []
         self._missed: set[str] = set()
         self._leader: ServerFiles | None = leader
         self._clock = SystemClock()
@@ -59,19 +57,27 @@ class Reporter:
     def _has_untold_fault(self, pids: Mapping[str, int]) -> bool:
         return self._cluster.faults(pids) != self._faults
 
-    def _tell_faults(self, faults: dict[str, list[str]]) -> None:
-        cluster = self._cluster
-        if self._leader and self._leader.name in faults:
+    def _tell_faults(self, faults: list[ServerFault]) -> None:
+        cluster, before = self._cluster, self._faults
+        if faults == before:
+            return
+        with suppress(OSError):  # a full disk must not end the cluster
+            put_json(cluster.faults_path, FaultsSeen(cluster.names, faults))
+        self._faults = faults
+        out = taken_out(faults)
+        self._missed.update(out)
+        if self._leader and self._leader.name in out:
             self._leader = None
             self._lost_s = self._clock.monotonic_s()
-        for name, words in faults.items():
-            if words != self._faults.get(name) and DOWN not in words:
-                cluster.say(describe_faults(name, words))
-        if faults != self._faults:
-            with suppress(OSError):  # a full disk must not end the cluster
-                put_json(cluster.faults_path, faults)
-        self._faults = faults
-        self._missed.update(faults)
+        for fault in before:
+            has_ended = not any(one.replaces(fault) for one in faults)
+            if has_ended and not fault.takes_out:  # else "serves again" says it
+                cluster.say(f"{fault.server} is no longer {fault.state}")
+        for fault in faults:
+            # The keeper tells of a server that stays down, and why.
+            stays_down = fault.kind == KILL and fault.ends_at_s is None
+            if fault not in before and not stays_down:
+                cluster.say(cluster.describe(fault))
 
     async def _ask_servers(
         self, session: aiohttp.ClientSession, pids: Mapping[str, int]
@@ -81,7 +87,8 @@ class Reporter:
         await self._clock.sleep(WATCH_S if self._leader else POLL_S)
 
         # Ask the last known leader first: while nothing changes, that is the only request.
-        healthy = [one for one in cluster.servers if one.name not in self._faults]
+        out = taken_out(self._faults)
+        healthy = [one for one in cluster.servers if one.name not in out]
         healthy.sort(key=lambda one: one != self._leader)
         asked_s = self._clock.monotonic_s()
         leader = await ask_leader(session, healthy)
@@ -89,7 +96,7 @@ class Reporter:
             return  # report the fault before the election that it has caused
         if self._leader and leader != self._leader:
             self._lost_s = asked_s
-            if len(healthy) <= len(self._faults):
+            if self._leader.name not in possible_leaders(self._faults, cluster.names):
                 cluster.say(f"{self._leader.name} steps down: it has no majority")
         if leader and leader != self._leader:
             gap_s = self._clock.monotonic_s() - self._lost_s

@@ -18,8 +18,9 @@ from nodestate.agents.identities import FleetSpec
 from nodestate.client import ONCE, Client, Query, Retries
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import NodestateError
-from nodestate.local.cluster import LocalCluster, put_json, wait_until
+from nodestate.local.cluster import LocalCluster, wait_until
 from nodestate.local.ending import ClusterError
+from nodestate.local.fault_list import put_json
 from nodestate.local.keeper import Welcome
 from nodestate.local.reporter import WATCH_S
 from nodestate.system.portable import allow_open_files

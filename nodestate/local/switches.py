@@ -1,19 +1,25 @@
-"""Lets a test or a terminal isolate a running server, or skew its clock, through a shared file.
+"""The file through which a test or a terminal injects faults into a running server.
 
-Isolation happens in the server, not in a relay: if Raft's heartbeats went through the
+The faults happen in the server (`switched`), not in a relay: if Raft's heartbeats went through the
 test's process, a busy test or a debugger would cause elections.
 """
 
 import mmap
 import os
-from contextlib import suppress
+import zlib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-SWITCHES_VARIABLE: Final = "NODESTATE_FAULT_SWITCHES"
-"""The environment variable that tells a server where its switches are."""
+import msgspec
+
+from nodestate.config.settings import split_address
+from nodestate.errors import ConfigError
+from nodestate.local.faults import Positions, ServerFault
+from nodestate.local.processes import ServerFiles
+
 FAULTS_NAME: Final = "faults.json"
-"""A file beside the switches, in which `up` lists the faults that each server has."""
+"""A file beside the switches, in which `up` tells the servers of all faults: see `FaultsSeen`."""
 LOCK_NAME: Final = "cluster.lock"
 """The lock file beside the switches, which `up` holds. The clusters of tests have no such file."""
 IN_ORDER_NAME: Final = "in-order"
@@ -21,28 +27,59 @@ IN_ORDER_NAME: Final = "in-order"
 
 While the marker exists, the scheduler tries nodes by id, not at random.
 """
-_NUMBER_BYTES: Final = 8
-_BYTES: Final = 2 * _NUMBER_BYTES
-_ISOLATED: Final = 0
-_SKEW: Final = 1
+SERVERS_MAX: Final = 32
+
+# The file is an array of floats. First come the switches that a server has once. Then there is a
+# place for each server of the cluster in two lists: its `link_key`, and the delay of the link to it.
+_ISOLATED, _SKEW, _SYNC_DELAY, _DISK_ERRNO, _HAS_FAILED, _KEYS = range(6)
+_DELAYS: Final = _KEYS + SERVERS_MAX
+_BYTES: Final = 8 * (_DELAYS + SERVERS_MAX)
+
+
+class FaultsSeen(msgspec.Struct, frozen=True):
+    """The servers' names, and their faults, which `doctor` and the web page show."""
+
+    names: Sequence[str]
+    faults: Sequence[ServerFault]
+
+
+def link_key(host: str, port: int) -> int:
+    """Return the number that stands for a peer's address among the switches."""
+    return zlib.crc32(f"{host}:{port}".encode())
 
 
 class Switches:
-    """The fault switches of one server: whether it is isolated, and its clock's skew.
+    """The fault switches of one server.
 
-    They are two numbers in a file. The server maps the same file into its memory, so a change
-    applies at once.
+    They are numbers in a file. The server maps the same file into its memory, so a change applies
+    at once.
     """
 
     def __init__(self, path: Path) -> None:
-        with path.open("a+b") as file:
-            # Write the zeros: on a full disk, a write to a hole in a mapped file gives SIGBUS.
-            os.write(file.fileno(), bytes(max(0, _BYTES - file.tell())))
-            self._numbers = memoryview(mmap.mmap(file.fileno(), _BYTES)).cast("q")
+        """Open or create the file; raises `ConfigError` if it is some other file."""
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
+        try:
+            size = os.fstat(descriptor).st_size
+            if size == 0:
+                # Write the zeros: on a full disk, a write to a hole in a mapped file gives SIGBUS.
+                os.write(descriptor, bytes(_BYTES))
+            elif size != _BYTES:
+                raise ConfigError(f"{path} is no file of this release's fault switches")
+            self._numbers = memoryview(mmap.mmap(descriptor, _BYTES)).cast("d")
+        finally:
+            os.close(descriptor)
 
-    def set(self, *, is_isolated: bool, skew_ns: int = 0) -> None:
-        self._numbers[_ISOLATED] = is_isolated
-        self._numbers[_SKEW] = skew_ns
+    def set(self, positions: Positions, servers: Sequence[ServerFiles]) -> None:
+        """Set all switches; `servers` are those of the cluster, always in the same order."""
+        assert len(servers) <= SERVERS_MAX
+        numbers = self._numbers
+        numbers[_ISOLATED] = positions.is_isolated
+        numbers[_SKEW] = positions.skew_s
+        numbers[_SYNC_DELAY] = positions.sync_delay_s
+        numbers[_DISK_ERRNO] = positions.disk_errno
+        for place, files in enumerate(servers):
+            numbers[_KEYS + place] = link_key(*split_address(files.peer))
+            numbers[_DELAYS + place] = positions.link_delays_s.get(files.name, 0.0)
 
     @property
     def is_isolated(self) -> bool:
@@ -50,14 +87,34 @@ class Switches:
 
     @property
     def skew_ns(self) -> int:
-        return self._numbers[_SKEW]
+        return round(self._numbers[_SKEW] * 1e9)
 
+    @property
+    def sync_delay_s(self) -> float:
+        return self._numbers[_SYNC_DELAY]
 
-def is_isolated(path: Path) -> bool:
-    """Say whether the switches at `path` isolate their server; false if there is no such file.
+    @property
+    def disk_errno(self) -> int:
+        return int(self._numbers[_DISK_ERRNO])
 
-    Unlike `Switches`, this does not create the file.
-    """
-    with suppress(FileNotFoundError):
-        return any(path.read_bytes()[:_NUMBER_BYTES])
-    return False
+    def link_delay_s(self, key: int) -> float:
+        keys = self._numbers[_KEYS:_DELAYS].tolist()
+        return self._numbers[_DELAYS + keys.index(key)] if key in keys else 0.0
+
+    @property
+    def has_failed(self) -> bool:
+        """Say whether a write has failed under `disk_errno`. The server sets this switch.
+
+        The server then stops, but may take seconds to do so. Without the switch, the end of the
+        fault would find the server running, leave it alone, and nobody would start it again.
+        """
+        return bool(self._numbers[_HAS_FAILED])
+
+    @has_failed.setter
+    def has_failed(self, has_failed: bool) -> None:
+        self._numbers[_HAS_FAILED] = has_failed
+
+    @property
+    def needs_restart(self) -> bool:
+        """Say whether the server has failed on a disk that works again."""
+        return self.has_failed and not self.disk_errno

@@ -1000,6 +1000,11 @@ class Replica:
                 lambda: self.status().leader_id is not None,
             ),
             ("is_leader", "1 if this server leads.", lambda: self.status().is_leader),
+            (
+                "has_vote",
+                "1 if this server is a voter, with its present data directory.",
+                lambda: self.engine is not None and self.engine.has_vote(),
+            ),
             ("term", "The current Raft term.", lambda: self.status().term),
             (
                 "commit_index",

@@ -67,7 +67,7 @@ from nodestate.system.logs import LogFeed, configure_logging
 from nodestate.system.portable import GC_THRESHOLDS, allow_open_files, started_pool
 from nodestate.tls.contexts import PeerTls
 from nodestate.watches.watch import Watch
-from nodestate.wire.doctor import ACCESS_ADVICE, is_access_denied
+from nodestate.wire.doctor import ACCESS_ADVICE, FaultShown, is_access_denied
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -92,8 +92,8 @@ class Parts(NamedTuple):
     make_history_file: Callable[[Path], HistoryFile] = HistoryFile
     make_network: Callable[..., Network] = SystemNetwork
     """Builds the network; it is called with the arguments of `SystemNetwork`."""
-    fault_of: Callable[[str], str] = lambda _: ""
-    """Returns the faults that the named server of a local cluster has now, as text."""
+    injected_faults: Callable[[], tuple[FaultShown, ...]] = tuple
+    """Returns the faults that the servers of a local cluster have now."""
     node_order: NodeOrder = shuffled
     is_local: bool = False
     """Whether this server belongs to a local cluster that `nodestate up` runs."""
@@ -255,7 +255,7 @@ class Server:
             logs=logs,
             agents=router,
             clock_warning=self._timekeeper.warning,
-            fault_of=parts.fault_of,
+            injected_faults=parts.injected_faults,
             is_local=parts.is_local,
             node_order=parts.node_order,
             checkups=self._checkups,

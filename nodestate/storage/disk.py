@@ -9,6 +9,7 @@ import errno
 import fcntl
 import mmap
 import os
+import shutil
 import stat
 import threading
 from collections.abc import Callable, Iterable, Iterator
@@ -309,6 +310,12 @@ class SystemDisk:
                 return MappedSystemFile(mmap.mmap(descriptor, 0))
             finally:
                 os.close(descriptor)
+
+    def free_bytes(self) -> int | None:
+        try:
+            return shutil.disk_usage(self._path).free
+        except OSError:
+            return None
 
     def boot_id(self) -> bytes:
         """Return the id of this boot of the machine."""

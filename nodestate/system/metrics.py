@@ -138,7 +138,7 @@ class MetricsSummary(msgspec.Struct, frozen=True, rename="pascal"):
 class ServerMetrics(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
     """A member of the cluster; without `metrics` if it did not answer.
 
-    `fault` is set only under `nodestate up`: `down`, `paused`, `isolated`, or several.
+    `fault` is set only under `nodestate up`: the server's faults, such as `down` or `paused`.
     """
 
     name: str

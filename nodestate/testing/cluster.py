@@ -22,6 +22,8 @@ from nodestate.client import SyncClient, sync
 from nodestate.client.times import in_seconds
 from nodestate.clock import Clock, SystemClock
 from nodestate.errors import ResponseError
+from nodestate.local import faults
+from nodestate.local.faults import ServerFault
 from nodestate.local.probe import until_all_vote
 from nodestate.local.processes import ServerProcess, stop_all
 from nodestate.model.node import Node, NodeStatus
@@ -30,7 +32,7 @@ from nodestate.system.portable import allow_open_files
 from nodestate.testing.agents import Agents
 from nodestate.testing.faults import HttpFaults, check_seconds, fault_block
 from nodestate.testing.forks import UnsharedLoop
-from nodestate.testing.servers import POLL_S, ServerFault, Servers
+from nodestate.testing.servers import POLL_S, Servers
 from nodestate.testing.states import CONSISTENT, nodes_now, states_since
 
 if TYPE_CHECKING:
@@ -168,45 +170,90 @@ class Cluster(HttpFaults):
 
     def kill(self, server: str = "leader") -> AbstractContextManager[str]:
         """Kill a server, and start it again afterwards: it refuses connections."""
-        return self._failing(server, ServerFault("kill"))
+        return self._failing(ServerFault(faults.KILL, server))
 
     def pause(self, server: str = "leader") -> AbstractContextManager[str]:
         """Freeze a server: it accepts connections, and answers nothing."""
-        return self._failing(server, ServerFault("pause"))
+        return self._failing(ServerFault(faults.PAUSE, server))
 
     def isolate(self, server: str = "leader") -> AbstractContextManager[str]:
-        """Cut a server off from the other servers; clients still reach it."""
-        return self._failing(server, ServerFault("isolate"))
+        """Reset a server's connections to the other servers; clients still reach it."""
+        return self._failing(ServerFault(faults.ISOLATE, server))
+
+    def partition(
+        self, server: str = "leader", other: str = "", *, one_way: bool = False
+    ) -> AbstractContextManager[str]:
+        """Silently cut a server off from `other`, or from all; with `one_way`, only what it sends."""
+        return self._failing(
+            ServerFault(faults.PARTITION, server, other, is_one_way=one_way)
+        )
+
+    def slow_link(
+        self, server: str = "leader", other: str = "", *, seconds: float | timedelta
+    ) -> AbstractContextManager[str]:
+        """Delay what a server sends to `other`, or to all other servers."""
+        return self._failing(
+            ServerFault(faults.SLOW_LINK, server, other, in_seconds(seconds))
+        )
+
+    def slow_disk(
+        self, server: str = "leader", *, seconds: float | timedelta
+    ) -> AbstractContextManager[str]:
+        """Delay each write to a server's journal; a majority of fast disks hides that."""
+        return self._failing(
+            ServerFault(faults.SLOW_DISK, server, by_s=in_seconds(seconds))
+        )
+
+    def fill_disk(self, server: str = "leader") -> AbstractContextManager[str]:
+        """Make a server's disk seem full: it stops at its next write, and is started afterwards."""
+        return self._failing(ServerFault(faults.FILL_DISK, server))
+
+    def fail_disk(self, server: str = "leader") -> AbstractContextManager[str]:
+        """Make a server's disk fail: it stops at its next write, and is started afterwards."""
+        return self._failing(ServerFault(faults.FAIL_DISK, server))
 
     def skew_clock(
         self, server: str = "leader", *, seconds: float | timedelta
     ) -> AbstractContextManager[str]:
         """Shift a server's wall clock by `seconds`, which may be negative."""
-        return self._failing(server, ServerFault("skew_clock", in_seconds(seconds)))
+        return self._failing(
+            ServerFault(faults.SKEW_CLOCK, server, by_s=in_seconds(seconds))
+        )
+
+    def wipe(self, server: str = "leader") -> str:
+        """Restart a server with an empty data directory, and return its URL once it votes again.
+
+        Raises `RuntimeError` if that could lose a write, as during any other fault of a server.
+        """
+        run, servers = self._loop.run, self.servers
+        fault = run(servers.begin(ServerFault(faults.WIPE, server)))
+        try:
+            run(servers.until_agreed())
+        finally:
+            run(servers.end(fault))
+        run(servers.settle())
+        return servers.processes[fault.server].files.url
 
     @fault_block
-    def _failing(self, server: str, fault: ServerFault) -> Iterator[str]:
+    def _failing(self, wanted: ServerFault) -> Iterator[str]:
         run, servers = self._loop.run, self.servers
         run(servers.settle())
-        process = run(servers.find(server))
-        run(servers.begin(fault, process))
+        fault = run(servers.begin(wanted))
         try:
-            yield process.files.url
+            yield servers.processes[fault.server].files.url
         finally:
             run(servers.end(fault))
             run(servers.settle())
 
     def heal(self) -> None:
-        """End all faults, and wait until all servers serve."""
+        """End all faults, add servers that were removed, and wait until all servers serve."""
         self._loop.run(self._heal())
 
     async def _heal(self) -> None:
         self.delay_stops(0)
-        for fault in tuple(self.servers.faults):
-            await self.servers.end(fault)
         for request_fault in tuple(self.request_faults):
             await self.end_request_fault(request_fault)
-        await self.servers.start()
+        await self.servers.heal()
 
     # State
 

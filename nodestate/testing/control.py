@@ -19,6 +19,7 @@ import msgspec
 from aiohttp import web
 
 from nodestate.errors import NodestateError
+from nodestate.local.faults import KINDS, WIPE
 from nodestate.model.encoding import encode_json
 from nodestate.testing.faults import check_count, check_seconds
 from nodestate.testing.proxy import ProxyFault
@@ -40,10 +41,12 @@ _OF_CLUSTER: Final = (
     "leader",
     "kill_leader",
     "start",
+    WIPE,
 )
 _FAULTS: Final = (
-    "lose_answers", "lose_requests", "answer_with", "slow", "kill", "pause", "isolate",
-    "skew_clock", "silence", "fall_ill", "slow_drain", "cut", "stall", "new_index", "stale",
+    "lose_answers", "lose_requests", "answer_with", "slow",
+    *(kind for kind in KINDS if kind != WIPE),
+    "silence", "fall_ill", "slow_drain", "cut", "stall", "new_index", "stale",
 )  # fmt: skip
 _OF_BROWSERS: Final = ("Origin", "Referer", "Sec-Fetch-Site")
 
@@ -68,6 +71,7 @@ class Control:
             **{name: getattr(cluster, name) for name in _OF_CLUSTER},
             **{name: self._beginning(getattr(cluster, name)) for name in _FAULTS},
             "end": self.end,
+            "heal": self.heal,
         }
 
     def end_all(self) -> None:
@@ -77,6 +81,11 @@ class Control:
         for number in reversed([*self._begun]):
             with suppress(AssertionError, NodestateError):
                 self.end(number)
+
+    def heal(self) -> None:
+        # Heal first: the end of a block waits for all servers, even for one that was removed.
+        self._cluster.heal()
+        self.end_all()
 
     def reset(self) -> None:
         self.end_all()

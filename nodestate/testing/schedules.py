@@ -19,13 +19,14 @@ from datetime import timedelta
 from typing import Any, Final, NamedTuple, Self, override
 
 from nodestate.client.times import in_seconds
+from nodestate.local.faults import KINDS, LEADER, WIPE, ServerFault
 from nodestate.local.processes import Setting
 from nodestate.system.tool_environment import bypassing_proxies, leading_to
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
-from nodestate.testing.servers import ServerFault
+from nodestate.testing.servers import UnsafeWipeError
 from nodestate.testing.simulated.cluster import TIME_LIMIT_S, simulated_cluster
 from nodestate.testing.snapshots import Snapshot
 
@@ -34,12 +35,20 @@ OPTIONS: Final[Mapping[str, tuple[str, ...]]] = {
     "lose_requests": ("times",),
     "answer_with": ("times", "status", "applied"),
     "slow": ("times", "seconds"),
-    "isolate": ("server", "seconds"),
-    "pause": ("server", "seconds"),
-    "kill": ("server", "seconds"),
-    "skew_clock": ("server", "seconds", "skew_s"),
+    **{
+        name: ("server",) if name == WIPE else ("server", "seconds", *kind.options)
+        for name, kind in KINDS.items()
+    },
 }
-"""The fields of `At` that each kind of fault reads. Shrinking prefers the earlier kinds."""
+"""The fields of `At` that each kind of fault reads."""
+DEFAULT_KINDS: Final = (
+    "lose_answers", "lose_requests", "answer_with", "slow",
+    "isolate", "pause", "kill", "skew_clock",
+)  # fmt: skip
+"""The kinds that are drawn if a test names none. Shrinking prefers the earlier kinds.
+
+Never change this list: a user's seed would draw other schedules.
+"""
 REQUESTS_SHOWN_MAX: Final = 40
 SHRINK_RUNS_MAX: Final = 100
 DRAWS_PER_SCHEDULE: Final = 3
@@ -53,7 +62,7 @@ class At:
     """A fault that begins when the tool's `request`-th request arrives, counted from 1.
 
     `kind` names a method of `Cluster`. A request fault hits `times` requests in a row;
-    a fault of a `server` lasts `seconds`.
+    a fault of a `server` lasts `seconds`. A `wipe` does nothing if it could lose a write.
     """
 
     request: int
@@ -65,9 +74,12 @@ class At:
     server: str = "leader"
     seconds: float | timedelta = 1.0
     skew_s: float | timedelta = 3600.0
+    other: str = ""
+    one_way: bool = False
+    delay_s: float | timedelta = 0.1
 
     def __post_init__(self) -> None:
-        for name in ("seconds", "skew_s"):
+        for name in ("seconds", "skew_s", "delay_s"):
             object.__setattr__(self, name, in_seconds(getattr(self, name)))
         _check_kind(self.kind)
         check_count("request", self.request, 1)
@@ -79,6 +91,14 @@ class At:
                 raise ValueError(
                     f"{self.kind} takes {', '.join(OPTIONS[self.kind])}, not {name}"
                 )
+        if self.kind in KINDS:
+            self.server_fault()  # raises for a delay or a skew that is out of range
+
+    def server_fault(self) -> ServerFault:
+        by_s = 0.0
+        for name in {"delay_s", "skew_s"}.intersection(OPTIONS[self.kind]):
+            by_s = getattr(self, name)
+        return ServerFault(self.kind, self.server, self.other, by_s, self.one_way)
 
     def _options(self) -> dict[str, object]:
         return {
@@ -112,7 +132,7 @@ class Schedule:
         self.begun: list[At] = []
         self._cluster = cluster
         self._request_faults: list[RequestFault] = []
-        self._endings: dict[ServerFault, asyncio.Task[None]] = {}
+        self._endings: list[tuple[ServerFault, asyncio.Task[None]]] = []
         self._one_by_one = asyncio.Lock()
         self._error: Exception | None = None
 
@@ -140,12 +160,13 @@ class Schedule:
                     self.begun.append(step)
 
     async def _begin(self, step: At) -> None:
-        seconds, skew_s = in_seconds(step.seconds), in_seconds(step.skew_s)
-        if "server" in OPTIONS[step.kind]:
-            servers = self._cluster.servers
-            fault = ServerFault(step.kind, skew_s if step.kind == "skew_clock" else 0)
-            await servers.begin(fault, await servers.find(step.server))
-            self._endings[fault] = asyncio.create_task(self._end(fault, seconds))
+        seconds = in_seconds(step.seconds)
+        if step.kind in KINDS:
+            # Whether a drawn wipe is safe depends on the other faults, and says nothing of the tool.
+            with suppress(UnsafeWipeError):
+                fault = await self._cluster.servers.begin(step.server_fault())
+                ending = asyncio.create_task(self._end(fault, seconds))
+                self._endings.append((fault, ending))
             return
         broken = RequestFault(times=step.times)
         if step.kind == "slow":
@@ -159,15 +180,22 @@ class Schedule:
         self._cluster.request_faults.append(broken)
 
     async def _end(self, fault: ServerFault, seconds: float) -> None:
-        await asyncio.sleep(seconds)
-        await self._cluster.servers.end(fault)
+        servers = self._cluster.servers
+        if fault.kind == WIPE:
+            with suppress(TimeoutError):  # other faults may last; `_heal` waits again
+                await servers.until_agreed()
+        else:
+            await asyncio.sleep(seconds)
+        await servers.end(fault)
 
     async def _heal(self) -> None:
         servers = self._cluster.servers
         async with self._one_by_one:
-            for fault, ending in self._endings.items():
+            for fault, ending in self._endings:
                 ending.cancel()
                 await servers.end(fault)
+        if any(fault.kind == WIPE for fault, _ in self._endings):
+            await servers.until_agreed()
         for broken in self._request_faults:
             await self._cluster.end_request_fault(broken)
         await servers.settle()
@@ -196,18 +224,22 @@ def given_faults(  # noqa: PLR0913  all but the kinds are options
 
     The test takes the arguments `cluster` and `faults`, and runs its tool within `with faults:`.
     The test first runs without faults. Then it runs under as many schedules as `schedules` says: by
-    default 20, or 100 in virtual time. Their faults are of the given `kinds`, by default all. A
-    failing schedule is shrunk, and printed as a test with `replay`, which runs only that schedule.
+    default 20, or 100 in virtual time. Their faults are of the given `kinds`, or else of the
+    `DEFAULT_KINDS`. A failing schedule is shrunk, and printed as a test with `replay`, which runs
+    only that schedule.
     """
     if kinds and callable(kinds[0]):
         raise TypeError("write @given_faults(), with parentheses")
     for kind in kinds:
         _check_kind(kind)
-    kinds = kinds or tuple(one for one in OPTIONS if servers > 1 or one != "isolate")
+    kinds = kinds or tuple(
+        one for one in DEFAULT_KINDS if servers > 1 or one != "isolate"
+    )
     count = (100 if virtual_time else 20) if schedules is None else schedules
     check_count("schedules", count, 1)
     check_count("faults_max", faults_max, 1)
-    check_count("servers", servers, 2 if "isolate" in kinds else 1)
+    needed = [KINDS[one].servers_min for one in kinds if one in KINDS]
+    check_count("servers", servers, max(needed, default=1))
     if not all(isinstance(step, At) for step in replay or ()):
         raise TypeError('replay: must be a list like [At(2, "lose_answers")]')
 
@@ -247,7 +279,10 @@ def given_faults(  # noqa: PLR0913  all but the kinds are options
                 if replay is not None:
                     return
                 choices = _choices(
-                    len(first.schedule.requests), servers, virtual_time=virtual_time
+                    kinds,
+                    len(first.schedule.requests),
+                    servers,
+                    virtual_time=virtual_time,
                 )
                 lost = _lost_writes(first.schedule, kinds)[: count // 2]
                 failed = next(
@@ -339,18 +374,29 @@ def _lost_writes(plain: Schedule, kinds: Sequence[str]) -> list[list[At]]:
 
 
 def _choices(
-    request_count: int, servers: int, *, virtual_time: bool
+    kinds: Sequence[str], request_count: int, servers: int, *, virtual_time: bool
 ) -> dict[str, Sequence[Any]]:
     """Return the values from which each field of `At` is drawn, the simplest value first."""
+    names = [f"server{number + 1}" for number in range(servers)]
+    # Each field takes draws from the seed. So these are drawn only if one of the kinds reads them,
+    # or the default kinds would draw other schedules than in earlier releases.
+    optional: dict[str, Sequence[Any]] = {
+        "other": ("", *names),
+        "one_way": (False, True),
+        # Real servers of tests elect after 0.2 s, so a longer delay would only replace the leader.
+        "delay_s": (0.1, 0.5, 3.0) if virtual_time else (0.02, 0.05),
+    }
+    read = {field for kind in kinds for field in OPTIONS[kind]}
     return {
         # Faults make a tool send more requests than it does without them.
         "request": range(1, request_count + 3),
         "times": (1, 2, 3, 30) if virtual_time else (1, 2, 3),
         "status": (503, 500, 502, 504, 429),
         "applied": (False, True),
-        "server": ("leader", *(f"server{number + 1}" for number in range(servers))),
+        "server": ("leader", *names),
         "seconds": (1.0, 5.0, 30.0) if virtual_time else (0.2, 1.0),
         "skew_s": (3600.0, -3600.0),
+        **{field: values for field, values in optional.items() if field in read},
     }
 
 
@@ -375,6 +421,9 @@ def _search(
     def step(fields: dict[str, Any]) -> At:
         # A tool may rely on 429 and 503 meaning that nothing was done.
         fields["applied"] &= fields["status"] not in {429, 503}
+        # A link needs two servers, and the leader may turn out to be the other one.
+        if fields["server"] in {LEADER, fields.get("other")}:
+            fields["other"] = ""
         options = {name: fields[name] for name in OPTIONS[fields["kind"]]}
         return At(fields["request"], fields["kind"], **options)
 

@@ -5,17 +5,38 @@ except `Servers.read`, run on the event loop of the proxies.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import quote
 
 import msgspec
+from msgspec.structs import replace
 
 from nodestate.client import ONCE, Client, SyncClient
 from nodestate.client.messages import Repeat, Request
 from nodestate.errors import NodestateError
+from nodestate.local.faults import (
+    FOLLOWER,
+    KILL,
+    LEADER,
+    PAUSE,
+    WIPE,
+    ServerFault,
+    check_size,
+    keeping_up_with,
+    positions_of,
+    possible_leaders,
+    prefer_unharmed,
+    taken_out,
+)
+from nodestate.local.members import (
+    add_member,
+    ask_members,
+    objection_to_wipe,
+    until_agreed,
+)
+from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import ServerProcess, StartDeadline
 from nodestate.testing.forks import without_fork
 from nodestate.testing.proxy import ChooseFault, Proxy
@@ -25,25 +46,16 @@ from nodestate.testing.switches import SwitchedProcess
 READY_S_MAX: Final = 30.0
 CATCH_UP_S_MAX: Final = 10.0
 POLL_S: Final = 0.01
-SKEW_S_MAX: Final = 10 * 365 * 86_400
 
 
-@dataclass(eq=False)
-class ServerFault:
-    """A fault of one server; `kind` is `kill`, `pause`, `isolate` or `skew_clock`."""
-
-    kind: str
-    skew_s: float = 0.0
-
-    def __post_init__(self) -> None:
-        if not abs(self.skew_s) <= SKEW_S_MAX:
-            raise ValueError(f"a skew of {self.skew_s} seconds: at most ten years")
+class UnsafeWipeError(RuntimeError):
+    """A wipe was refused, because it could lose an acknowledged write."""
 
 
 class Servers:
     """A cluster's server processes, their proxies, and a client that bypasses the proxies.
 
-    A server is called healthy if it runs, and has no fault other than a skewed clock.
+    A server is called healthy if it runs, and no fault keeps it from following the leader at once.
     """
 
     def __init__(
@@ -53,51 +65,64 @@ class Servers:
         poll_s: float,
         token: str,
     ) -> None:
-        self.faults: dict[ServerFault, ServerProcess] = {}
-        self._processes = processes
+        self.faults: list[ServerFault] = []
+        self.processes = {process.files.name: process for process in processes}
+        self._names = list(self.processes)
         self._poll_s = poll_s
-        self._leader = processes[0]
-        self._urls = {process: process.files.url for process in processes}
+        self._leader = self._names[0]
+        self._direct = {name: one.files for name, one in self.processes.items()}
+        """Each server's files, with the HTTP address that is behind its proxy."""
         self.proxies: dict[ServerProcess, Proxy] = {}
-        for process in processes:
+        for name, process in self.processes.items():
             if isinstance(process, SwitchedProcess):
-                self._urls[process] = f"http://{process.back}"
+                self._direct[name] = replace(process.files, http=process.back)
                 self.proxies[process] = Proxy(process.files.http, process.back, choose)
-        self.client = SyncClient(tuple(self._urls.values()), token=token)
+        urls = tuple(files.url for files in self._direct.values())
+        self.client = SyncClient(urls, token=token)
         self._calls = self.client.asynchronous.nodes._calls  # noqa: SLF001  the client has no public raw request
         self._token = token
 
     async def start(self) -> None:
         """Start stopped servers that have no `kill` fault; wait until they serve."""
-        for process in self._processes:
-            if not process.is_running and "kill" not in self._kinds(process):
-                with without_fork:
-                    process.start()
-        await self._until_serving(
-            [one for one in self._processes if self._is_spared(one)]
-        )
+        for name in self._names:
+            self._start_unless_killed(name)
+        await self._until_serving(self._names)
+
+    def _start_unless_killed(self, name: str) -> None:
+        if not (self.processes[name].is_running or self._has(name, KILL)):
+            with without_fork:
+                self.processes[name].start()
 
     async def close(self) -> None:
         for proxy in self.proxies.values():
             await proxy.close()
 
-    async def find(self, which: str) -> ServerProcess:
+    async def find(self, which: str, *, but: str = "") -> ServerProcess:
         """Return the server that `which` names: `"leader"`, `"follower"`, a name or a URL.
 
-        If no majority of the servers is healthy, `"leader"` means the last known leader.
+        If the faults allow no leader, `"leader"` means the last known leader. The follower is not
+        the server that `but` names.
         """
-        if which in {"leader", "follower"}:
-            await self._until_serving(self._healthy())
-            if which == "leader":
-                return self._leader
-            for process in self._healthy():
-                if process is not self._leader:
-                    return process
+        if which not in {LEADER, FOLLOWER}:
+            return self._named(which)
+        await self._until_serving(self._present())
+        if which == LEADER:
+            return self.processes[self._leader]
+        followers = [
+            name
+            for name in self._present()
+            if name != self._leader
+            and but not in {name, self.processes[name].files.url}
+        ]
+        if not followers:
             raise ValueError("there is no follower that runs and is reachable")
-        for process in self._processes:
-            if which in {process.files.name, process.files.url}:
+        return self.processes[prefer_unharmed(followers, self.faults)[0]]
+
+    def _named(self, which: str) -> ServerProcess:
+        for name, process in self.processes.items():
+            if which in {name, process.files.url}:
                 return process
-        names = ", ".join(process.files.name for process in self._processes)
+        names = ", ".join(self._names)
         raise ValueError(
             f"no server {which!r}: say leader, follower, {names}, or a URL"
         )
@@ -105,63 +130,129 @@ class Servers:
     async def kill(self, process: ServerProcess) -> None:
         if process.is_running:
             process.kill()
-        if process in self.proxies:
+        if isinstance(process, SwitchedProcess):
+            process.switches.has_failed = False
             await self.proxies[process].refuse_until_back()
 
     async def kill_all(self) -> None:
         """Kill every server, and forget its faults."""
         self.faults.clear()
-        for process in self._processes:
+        self._set_switches()
+        for process in self.processes.values():
             await self.kill(process)
-            self._switch(process)
 
-    async def begin(self, fault: ServerFault, process: ServerProcess) -> None:
-        if fault.kind == "isolate" and len(self._processes) == 1:
-            raise ValueError("a single server has no peers to be isolated from")
-        if fault.kind in {"isolate", "skew_clock"} and process not in self.proxies:
-            raise ValueError(
-                f"{fault.kind}: not with the settings http or http_tls_cert"
-            )
-        self.faults[fault] = process
-        if fault.kind == "kill":
+    async def begin(self, wanted: ServerFault) -> ServerFault:
+        """Begin a fault, whose servers may be given as for `find`; return it, for `end`.
+
+        After a wipe, call `until_agreed` before `end`.
+        """
+        fault = await self._aimed(wanted)
+        process = self.processes[fault.server]
+        if fault.kind == WIPE:
+            await self._refuse_unsafe_wipe(fault.server)
+        self.faults.append(fault)
+        if fault.kind in {KILL, WIPE}:
             await self.kill(process)
-        self._switch(process)
+        if fault.kind == WIPE:
+            process.wipe()
+            self._start_unless_killed(fault.server)
+        self._obey(fault.server)
+        return fault
+
+    async def _aimed(self, wanted: ServerFault) -> ServerFault:
+        check_size(wanted.kind, len(self._names))
+        if wanted.traits.hits not in {"process", "data"} and not self.proxies:
+            raise ValueError(
+                f"{wanted.kind}: not with the settings http or http_tls_cert"
+            )
+        server = (await self.find(wanted.server, but=wanted.other)).files.name
+        other = wanted.other and (await self.find(wanted.other, but=server)).files.name
+        if server == other:
+            raise ValueError(f"{server} is at both ends: a link needs two servers")
+        return replace(wanted, server=server, other=other)
+
+    async def _refuse_unsafe_wipe(self, name: str) -> None:
+        members = {}
+        if not self.faults:
+            # An election, or a server that is just starting, is no reason to refuse.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CATCH_UP_S_MAX):
+                    await self.until_agreed()
+            async with open_session() as session:
+                members = await ask_members(session, list(self._direct.values()))
+        if objection := objection_to_wipe(name, self._names, self.faults, members):
+            raise UnsafeWipeError(objection)
 
     async def end(self, fault: ServerFault) -> None:
-        """Undo a fault, without waiting for the server; safe to call twice."""
-        process = self.faults.pop(fault, None)
-        if process is None:
+        """Undo a fault that `begin` has returned, without waiting; safe to call twice."""
+        # Compare by identity: two nested blocks may have equal faults, and each ends only its own.
+        if not any(one is fault for one in self.faults):
             return
-        is_last_kill = fault.kind == "kill" and "kill" not in self._kinds(process)
-        if is_last_kill and not process.is_running:
-            with without_fork:
-                process.start()
-        self._switch(process)
+        self.faults = [one for one in self.faults if one is not fault]
+        # End the fault first: a server that starts on a failing disk would stop again.
+        self._set_switches()
+        process = self.processes[fault.server]
+        has_recovered = (
+            isinstance(process, SwitchedProcess) and process.switches.needs_restart
+        )
+        if has_recovered:
+            await self.kill(process)  # the server may still be stopping
+        if has_recovered or fault.kind == KILL:
+            self._start_unless_killed(fault.server)
+        self._obey(fault.server)
+
+    async def heal(self) -> None:
+        """End all faults, start all servers, and add those that were removed from the cluster."""
+        for fault in tuple(self.faults):
+            await self.end(fault)
+        for name in self._names:
+            self._start_unless_killed(name)
+        async with open_session() as session:
+            leader = await wait_for_leader(
+                session,
+                list(self._direct.values()),
+                awaited=(),
+                within_s=READY_S_MAX,
+                check=lambda: self._expect_running(self._names),
+                pids=self._pids,
+            )
+            members = await ask_members(session, [leader]) or self._names
+        removed = [name for name in self._names if name not in members]
+        for name in removed:
+            await add_member(self.processes[name].files, leader, self._token)
+        if removed:
+            await self.until_agreed()
+        await self._until_serving(self._names)
+
+    async def until_agreed(self) -> None:
+        """Wait until all servers vote, and have caught up."""
+        async with open_session() as session:
+            await until_agreed(session, list(self._direct.values()))
 
     async def settle(self) -> None:
         """Wait until the healthy servers have a leader, and have caught up with it."""
-        await self._until_serving(self._healthy())
+        await self._until_serving(self._present())
         await self.catch_up()
         self.turn_client()
 
     async def catch_up(self) -> None:
         """Wait until the healthy servers show every write that was acknowledged."""
         healthy = self._healthy()
-        if len(healthy) == 1 or not self._is_majority(healthy):
+        if len(healthy) == 1 or not self._possible_leaders():
             return
-        for process in healthy:
+        for name in healthy:
             # With ACLs the read may be refused, and a test may have frozen a process by hand.
             with suppress(NodestateError, TimeoutError):
                 async with (
-                    Client(self._urls[process], token=self._token) as client,
+                    Client(self._direct[name].url, token=self._token) as client,
                     asyncio.timeout(CATCH_UP_S_MAX),
                 ):
                     await client.nodes.list(CONSISTENT, per_page=1)
 
     def healthy_urls(self) -> list[str]:
-        if not self._is_majority(self._healthy()):
+        if not self._possible_leaders():
             raise RuntimeError("no majority of the servers is up: end a fault first")
-        return [self._urls[process] for process in self._healthy()]
+        return [self._direct[name].url for name in self._healthy()]
 
     async def read(self, path: str, parameters: Mapping[str, str]) -> tuple[Any, int]:
         """Make a consistent read of `/v1/<path>`, and return the decoded answer and its index.
@@ -179,78 +270,113 @@ class Servers:
         return msgspec.json.decode(reply.body), reply.index()
 
     def turn_client(self) -> None:
-        """Point the client at the first healthy server.
+        """Point the client at the first healthy server, unless a write would stop that server.
 
-        Most tools under test use that server, so it is the first to show their writes.
+        Most tools under test use the first server, so it is the first to show their writes.
         """
-        calls, healthy = self._calls, self._healthy()
-        while healthy and calls.address != self._urls[healthy[0]]:
-            calls.move_on(calls.address)
+        doomed = {one.server for one in self.faults if one.traits.disk_errno}
+        usable = [name for name in self._healthy() if name not in doomed]
+        while usable and self._calls.address != self._direct[usable[0]].url:
+            self._calls.move_on(self._calls.address)
 
-    def _kinds(self, process: ServerProcess) -> set[str]:
-        return {fault.kind for fault, hit in self.faults.items() if hit is process}
+    def is_paused(self, process: ServerProcess) -> bool:
+        return self._has(process.files.name, PAUSE)
 
-    def _is_spared(self, process: ServerProcess) -> bool:
-        return self._kinds(process) <= {"skew_clock"}
+    def _has(self, name: str, kind: str) -> bool:
+        return any((one.server, one.kind) == (name, kind) for one in self.faults)
 
-    def _healthy(self) -> list[ServerProcess]:
-        return [
-            one for one in self._processes if one.is_running and self._is_spared(one)
+    def _has_failed(self, name: str) -> bool:
+        process = self.processes[name]
+        return isinstance(process, SwitchedProcess) and process.switches.has_failed
+
+    def _faults_now(self) -> list[ServerFault]:
+        """Return the injected faults, and a `kill` for each server that has stopped or soon will."""
+        stopped = [
+            ServerFault(KILL, name)
+            for name, process in self.processes.items()
+            if not process.is_running or self._has_failed(name)
         ]
+        return [*self.faults, *stopped]
 
-    def _is_majority(self, processes: Sized) -> bool:
-        return 2 * len(processes) > len(self._processes)
+    def _present(self) -> list[str]:
+        out = taken_out(self._faults_now())
+        return [name for name in self._names if name not in out]
 
-    def _switch(self, process: ServerProcess) -> None:
-        kinds = self._kinds(process)
-        if isinstance(process, SwitchedProcess):
-            skew_s = sum(
-                one.skew_s for one, hit in self.faults.items() if hit is process
-            )
-            process.switches.set(
-                is_isolated="isolate" in kinds, skew_ns=round(skew_s * 1e9)
-            )
+    def _possible_leaders(self) -> list[str]:
+        return possible_leaders(self._faults_now(), self._names)
+
+    def _healthy(self) -> list[str]:
+        """Return the servers that keep up with the leader; all present ones while there is none."""
+        if self._leader not in self._possible_leaders():
+            return self._present()
+        return keeping_up_with(self._leader, self._faults_now(), self._names)
+
+    def _set_switches(self) -> None:
+        servers = list(self._direct.values())
+        for name, process in self.processes.items():
+            if isinstance(process, SwitchedProcess):
+                positions = positions_of(name, self.faults, self._names)
+                process.switches.set(positions, servers)
+
+    def _obey(self, name: str) -> None:
+        """Bring the switches, a server's process and the client into line with the faults."""
+        self._set_switches()
+        process = self.processes[name]
         if process.is_running:
-            (process.freeze if "pause" in kinds else process.thaw)()
-        if not self._is_spared(process):
+            (process.freeze if self._has(name, PAUSE) else process.thaw)()
+        if self.faults:
             self.turn_client()
 
-    async def _until_serving(self, expected: Sequence[ServerProcess]) -> None:
-        """Wait until the healthy servers agree on a leader, if they are a majority.
+    def _pids(self) -> list[int]:
+        return [one.pid for one in self.processes.values() if one.has_pid]
+
+    def _expect_running(self, expected: Sequence[str]) -> None:
+        out = taken_out(self.faults)
+        for name in expected:
+            process = self.processes[name]
+            if not (process.is_running or name in out or self._has_failed(name)):
+                raise RuntimeError(f"a server has ended:\n{process.log_tail()}")
+
+    async def _until_serving(self, expected: Sequence[str]) -> None:
+        """Wait until a server leads and all that can keep up follow it, if the faults allow that.
 
         Raises `RuntimeError` if one of the `expected` servers exits by itself.
         """
-        deadline = StartDeadline(
-            READY_S_MAX, lambda: [one.pid for one in self._processes if one.has_pid]
-        )
+        deadline = StartDeadline(READY_S_MAX, self._pids)
         async with AsyncExitStack() as opened:
             clients = {
-                process: await opened.enter_async_context(Client(url, retries=ONCE))
-                for process, url in self._urls.items()
+                name: await opened.enter_async_context(Client(files.url, retries=ONCE))
+                for name, files in self._direct.items()
             }
             while True:
-                # Recompute in each round: a fault may end meanwhile, and its server be
-                # elected.
-                healthy = {one.files.peer: one for one in self._healthy()}
-                for process in expected:
-                    if self._is_spared(process) and not process.is_running:
-                        raise RuntimeError(f"a server has ended:\n{process.log_tail()}")
-                if not self._is_majority(healthy):
+                self._expect_running(expected)
+                # Look again in each round: a fault may end meanwhile, and its server be elected.
+                if not self._possible_leaders():
                     return
-                leader = await _common_leader(
-                    [clients[one] for one in healthy.values()]
-                )
-                if leader in healthy:
+                if leader := await self._ask_for_leader(clients):
                     break
                 if deadline.is_over():
                     raise TimeoutError(
                         f"the servers have no leader after {READY_S_MAX:g} s"
                     )
                 await asyncio.sleep(self._poll_s)
-            self._leader = healthy[leader]
-            for process in healthy.values():
-                if process in self.proxies:
-                    await self.proxies[process].listen()
+        self._leader = leader
+        for name in self._healthy():
+            if proxy := self.proxies.get(self.processes[name]):
+                await proxy.listen()
+
+    async def _ask_for_leader(self, clients: Mapping[str, Client]) -> str:
+        """Return the server that leads, if all that can keep up with it follow it; or else ""."""
+        faults = self._faults_now()
+        said: dict[tuple[str, ...], str] = {}
+        for name in possible_leaders(faults, self._names):
+            # Only faults of links and disks make this group differ from one server to the next.
+            group = tuple(keeping_up_with(name, faults, self._names))
+            if group not in said:
+                said[group] = await _common_leader([clients[one] for one in group])
+            if said[group] == self._direct[name].peer:
+                return name
+        return ""
 
 
 async def _common_leader(clients: Sequence[Client]) -> str:

@@ -46,7 +46,7 @@ class SharedCluster:
         cluster.client.open()
         cluster.client.asynchronous.namespace = ""
         for process in cluster.processes:
-            if process.is_running and process not in cluster.servers.faults.values():
+            if process.is_running and not cluster.servers.is_paused(process):
                 process.thaw()
         # Mark the cluster as untidy first: a test's time limit may end this call at any point.
         tidy_index, self._tidy_index = self._tidy_index, None

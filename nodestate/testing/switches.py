@@ -1,9 +1,10 @@
-"""A server process that a test can isolate from its peers, or give a skewed clock."""
+"""A server process that a test can give faults of links, disk and clock."""
 
 from collections.abc import Mapping
 
+from nodestate.config.settings import SWITCHES_VARIABLE
 from nodestate.local.processes import ServerFiles, ServerProcess
-from nodestate.local.switches import SWITCHES_VARIABLE, Switches
+from nodestate.local.switches import Switches
 
 
 class SwitchedProcess(ServerProcess):

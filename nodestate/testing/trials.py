@@ -17,12 +17,13 @@ from typing import ClassVar, Final, NamedTuple, override
 from urllib.parse import unquote
 
 from nodestate.errors import NodestateError
+from nodestate.local.faults import KILL, LEADER, ServerFault
 from nodestate.model.text import parse_duration_ns
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.objections import Objections
 from nodestate.testing.programs import now_s
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
-from nodestate.testing.servers import READY_S_MAX, ServerFault
+from nodestate.testing.servers import READY_S_MAX
 from nodestate.testing.states import CONSISTENT
 from nodestate.wire.problems import OUTCOME_UNKNOWN
 
@@ -364,8 +365,7 @@ class _KilledLeader(_AtRequest):
     async def _kill_leader(self) -> None:
         """Kill the leader, and start it again at once, as a service manager would."""
         servers = self._cluster.servers
-        fault = ServerFault("kill")
-        await servers.begin(fault, await servers.find("leader"))
+        fault = await servers.begin(ServerFault(KILL, LEADER))
         await servers.end(fault)
 
 

@@ -1,5 +1,6 @@
 """The servers' diagnosis for `nodestate doctor` and the web page, and the texts of its advice."""
 
+from collections.abc import Iterable
 from typing import Final
 
 from nodestate.model.node import Record
@@ -18,7 +19,7 @@ CHECKS: Final = frozenset({
     "backup-failing", "backup-old",
     "backups-off", "backups-unsealed", "ca-expiry", "certificate-expiry",
     "certificate-names", "clock", "dead-nodes", "digests", "disk", "duplicate-agent",
-    "history", "jobs-ignored", "jobs-short", "journal", "leader-service", "memory-limits",
+    "fault", "history", "jobs-ignored", "jobs-short", "journal", "leader-service", "memory-limits",
     "no-leader", "no-member", "no-spare", "no-vote", "open-access", "releases",
     "root-keys", "rule-budget", "rule-person", "rule-room", "rule-suspended",
     "scheduler-paused", "server-away", "server-behind", "set-aside", "token", "unchecked",
@@ -91,6 +92,43 @@ class Finding(Record, frozen=True, kw_only=True):
     command: str = ""
 
 
+class LinkShown(Record, frozen=True, kw_only=True):
+    """One direction between two servers, which a fault has cut, or slowed down by `Delay`."""
+
+    sender: str
+    receiver: str
+    cut: bool = False
+    delay: str = ""
+
+
+class FaultShown(Record, frozen=True, kw_only=True):
+    """A fault of a cluster of `nodestate up`; `State` completes the sentence "`Server` is …".
+
+    With `TakesOut`, the server can neither lead nor vote. `TimeLeft` is empty if the fault lasts
+    until it is healed.
+    """
+
+    kind: str
+    server: str
+    state: str
+    takes_out: bool = False
+    time_left: str = ""
+    links: tuple[LinkShown, ...] = ()
+
+    @property
+    def timed_state(self) -> str:
+        return f"{self.state}, {self.time_left} left" if self.time_left else self.state
+
+    @property
+    def title(self) -> str:
+        return f"{self.server} is {self.timed_state}"
+
+
+def states_of(name: str, faults: Iterable[FaultShown]) -> str:
+    """Return the field `Fault` of a server, such as `paused, isolated`."""
+    return ", ".join(one.state for one in faults if one.server == name)
+
+
 class ServerShown(Record, frozen=True, kw_only=True):
     """A member of the cluster; `Release` is `unknown` without `agent:read`.
 
@@ -115,3 +153,4 @@ class Diagnosis(Record, frozen=True, kw_only=True):
     summary: str = ""
     findings: tuple[Finding, ...] = ()
     servers: tuple[ServerShown, ...] = ()
+    faults: tuple[FaultShown, ...] = ()

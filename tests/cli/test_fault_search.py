@@ -189,6 +189,17 @@ def control(port, url):
         ("/v1/node/pools", 502),
     ]
 
+    cut = ask(
+        port, "/partition", {"server": "follower", "other": "leader", "one_way": True}
+    )
+    until(lambda: ask(cut["server"], "/v1/agent/health", method="GET") == 500)
+    assert ask(port, "/wipe", {"server": "server2"}) == 409
+    assert ask(port, "/heal") == {}
+    assert ask(port, "/end", {"fault": cut["fault"]}) == 400
+    for bad in ({"seconds": "1"}, {"seconds": -1}, {}):
+        assert ask(port, "/slow_disk", bad) == 400
+    assert ask(port, "/partition", {"one_way": "no"}) == 400
+
     assert ask(port, "/pause", {"server": "follower"})["server"].startswith("http://")
     ask(port, "/answer_with", {"status": 500})
     assert ask(port, "/reset") == {}

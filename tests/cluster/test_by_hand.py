@@ -79,7 +79,7 @@ def test_a_cluster_is_isolated_killed_and_healed_and_ctrl_c_stops_all(terminal):
     assert f"already running, under process {up.pid}" in refusal
     assert "nodestate local down -address 127.0.0.1:" in refusal
 
-    deposed = do("isolate", "leader").split()[1]
+    deposed = do("isolate", "leader").split()[0]
     until(lambda: f"{deposed} is isolated" in terminal.output())
     until(lambda: f"{deposed}: not healthy" in do("status", code=1))
     assert do("heal", "leader") == f"healed {deposed}\n"

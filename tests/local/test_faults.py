@@ -1,281 +1,200 @@
-"""Tests the `local` commands that inject and heal faults, with sleeping processes in
-place of servers.
-"""
+"""Tests what follows from a list of faults: switches, who can lead, and what the user is told."""
 
-import subprocess
-import sys
-from contextlib import ExitStack
-from errno import ENOSPC
-from pathlib import Path
-from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+import errno
+import math
 
-import psutil
 import pytest
 
-from nodestate.local import cluster as local
-from nodestate.local.cluster import LOCK_NAME, LocalCluster, write_configs
-from nodestate.local.ending import ClusterError
-from nodestate.local.probe import (
-    NO_ANSWER,
-    ServerAnswer,
-    Standing,
-    ask_server,
-    open_session,
+from nodestate.local.faults import (
+    CUT,
+    KINDS,
+    Positions,
+    ServerFault,
+    check_size,
+    duration_text,
+    keeping_up_with,
+    positions_of,
+    possible_leaders,
+    what_to_expect,
 )
-from nodestate.local.processes import tied_group
-from nodestate.local.switches import SWITCHES_VARIABLE, Switches
-from tests.scripted_server import Answer, scripted_server
-from tests.waiting import until
+from nodestate.wire.doctor import FaultShown, LinkShown
 
-SLEEPS = "import time; time.sleep(600)"
-"""In place of /bin/sleep, whose environment macOS hides."""
+ABC = "abc"
+NONE = Positions()
 
 
-class Pretended(LocalCluster):
-    """The first server without a fault leads, and servers serve as soon as they run."""
-
-    def __init__(self, directory, stack, count, *, is_kept=True):
-        self.said = []
-        configs = write_configs(directory, count, 4646, has_rpc=False)
-        super().__init__(configs, directory, self.said.append)
-        self.faults_path.parent.mkdir()
-        self._stack = stack
-        self._environment = {SWITCHES_VARIABLE: "set"} if is_kept else {}
-        self._children = {}
-        for files in self.servers:
-            self._start(files)
-
-    def pids(self):
-        return {
-            name: one.pid for name, one in self._children.items() if one.poll() is None
-        }
-
-    def _start(self, files):
-        child = subprocess.Popen(
-            [sys.executable, "-ISc", SLEEPS],
-            env=self._environment,
-            process_group=tied_group(),
-        )
-        self._stack.callback(self._stack.enter_context(child).kill)
-        until(lambda: psutil.Process(child.pid).cmdline()[-1:] == [SLEEPS])
-        self._children[files.name] = child
-
-    async def _until_serving(self, servers):
-        self.awaited = [one.name for one in servers]
+def one_way(server, other=""):
+    return ServerFault("partition", server, other, is_one_way=True)
 
 
-@pytest.fixture
-def pretend(tmp_path, monkeypatch):
-    async def first(_, servers):
-        return next(iter(servers), None)
-
-    monkeypatch.setattr(local, "ask_leader", first)
-    monkeypatch.setattr(local, "POLL_S", 0.001)
-    with ExitStack() as stack:
-        yield lambda count=3, **options: Pretended(tmp_path, stack, count, **options)
+def slow_disk(server):
+    return ServerFault("slow_disk", server, by_s=1)
 
 
-@pytest.mark.parametrize("role", ["leader", "follower"])
-def test_resume_by_role_finds_the_server_that_had_the_role_when_paused(pretend, role):
-    cluster = pretend(5)
-    cluster.send_signal("leader", "pause")
-    cluster.send_signal("follower", "pause")
-    assert cluster.faults() == {"server1": ["paused"], "server5": ["paused"]}
-
-    cluster.send_signal(role, "resume")
-
-    assert [*cluster.faults()] == ["server5" if role == "leader" else "server1"]
+def slow_link(server, other=""):
+    return ServerFault("slow_link", server, other, by_s=1)
 
 
-def test_resume_leader_skips_a_former_leader_that_is_isolated_but_not_paused(pretend):
-    cluster = pretend(5)
-    cluster.isolate("leader")
-    cluster.send_signal("leader", "pause")
-
-    cluster.send_signal("leader", "resume")
-
-    assert cluster.faults() == {"server1": ["isolated"]}
+def skew(server, by_s=60):
+    return ServerFault("skew_clock", server, by_s=by_s)
 
 
-def test_heal_by_role_clears_all_faults_of_that_server_only(pretend):
-    cluster = pretend(5)
-    cluster.isolate("leader")
-    cluster.send_signal("server1", "kill")
-    cluster.send_signal("follower", "pause")
-    assert cluster.faults()["server1"] == ["down", "isolated"]
-
-    cluster.heal("leader")
-
-    assert cluster.faults() == {"server5": ["paused"]}
-    assert cluster.awaited == ["server1", "server2", "server3", "server4"]
-    assert cluster.said[-1] == "healed server1"
-
-
-def test_healing_one_server_of_a_minority_waits_for_no_leader(pretend):
-    cluster = pretend()
-    for name in cluster.pids():
-        cluster.isolate(name)
-
-    cluster.heal("server2")
-
-    assert not hasattr(cluster, "awaited")
-    assert "no majority" in cluster.said[-1]
-
-
-def test_a_role_without_a_recorded_fault_resolves_to_its_current_holder(pretend):
-    cluster = pretend()
-    cluster.send_signal("leader", "kill")
-    assert cluster.find_broken("leader").name == "server1"
-    cluster.heal()
-    cluster.send_signal("server1", "kill")
-
-    assert cluster.find_broken("leader").name == "server2"
-
-
-@pytest.mark.sweep
-@pytest.mark.parametrize(
-    ("act", "said"),
-    [
-        (lambda one: one.send_signal("server3", "resume"), "server3 is not paused"),
-        (lambda one: one.send_signal("server2", "resume"), "server2 is not paused"),
-        (lambda one: one.send_signal("server1", "pause"), "server1 is already paused"),
-        (lambda one: one.isolate("server2"), "server2 is already isolated"),
-        (lambda one: one.heal("server3"), "server3 has no fault"),
-    ],
-)
-def test_a_redundant_fault_or_heal_command_only_warns(pretend, act, said):
-    cluster = pretend()
-    cluster.send_signal("server1", "pause")
-    cluster.isolate("server2")
-
-    act(cluster)
-
-    assert cluster.said[2:] == [f"Warning: {said}"]
-    assert cluster.faults() == {"server1": ["paused"], "server2": ["isolated"]}
-
-
-def test_resume_by_role_only_warns_if_no_server_is_paused(pretend):
-    cluster = pretend()
-    cluster.isolate("server3")
-
-    cluster.send_signal("leader", "resume")
-
-    assert cluster.said[-1] == "Warning: server1 is not paused"
+def sending(**delays_s):
+    return Positions(link_delays_s=delays_s)
 
 
 @pytest.mark.parametrize(
-    ("act", "said"),
+    ("faults", "positions"),
     [
-        (lambda one: one.send_signal("leader", "resume"), "server3 is not paused; server1 is paused"),
-        (lambda one: one.heal("leader"), "server3 has no fault; server1 is paused; server2 is"),
-        (lambda one: one.isolate("follower"), "no follower"),
+        ([ServerFault("kill", "a"), ServerFault("pause", "b")], [NONE] * 3),
+        ([ServerFault("isolate", "a")], [Positions(is_isolated=True), NONE, NONE]),
+        ([ServerFault("partition", "a")], [sending(b=CUT, c=CUT), sending(a=CUT), sending(a=CUT)]),
+        ([ServerFault("partition", "a", "c")], [sending(c=CUT), NONE, sending(a=CUT)]),
+        ([one_way("a")], [sending(b=CUT, c=CUT), NONE, NONE]),
+        ([one_way("b", "a"), slow_link("b")], [NONE, sending(a=CUT, c=1), NONE]),
+        ([slow_link("a"), slow_link("a", "b")], [sending(b=2, c=1), NONE, NONE]),
+        ([slow_disk("a"), skew("a"), skew("a", -90)], [Positions(sync_delay_s=1, skew_s=-30), NONE, NONE]),
+        (
+            [ServerFault("fill_disk", "a"), slow_disk("a"), ServerFault("fail_disk", "b")],
+            [Positions(disk_errno=errno.ENOSPC, sync_delay_s=1), Positions(disk_errno=errno.EIO), NONE],
+        ),
     ],
 )  # fmt: skip
-def test_a_role_that_resolves_to_no_matching_server_is_an_error(pretend, act, said):
-    cluster = pretend()
-    cluster.send_signal("server1", "pause")
-    cluster.isolate("server2")
-
-    with pytest.raises(ClusterError, match=said):
-        act(cluster)
+def test_each_servers_switches_follow_from_the_faults(faults, positions):
+    assert [positions_of(name, faults, ABC) for name in ABC] == positions
 
 
-def test_a_killed_server_counts_as_down_before_it_is_reaped(pretend):
-    cluster = pretend(1)
-    pids = cluster.pids()
-
-    psutil.Process(pids["server1"]).kill()
-
-    until(lambda: cluster.faults(pids) == {"server1": ["down"]})
-
-
-def test_a_lone_server_cannot_be_isolated(pretend):
-    with pytest.raises(ClusterError, match="no peers"):
-        pretend(1).isolate("leader")
-
-
-def test_a_server_that_was_started_by_hand_cannot_be_isolated(pretend):
-    with pytest.raises(ClusterError, match="not started by `nodestate up`"):
-        pretend(is_kept=False).isolate("server1")
-
-
-def test_injected_isolation_is_cleared_when_up_starts_or_stops(pretend, monkeypatch):
-    cluster = pretend()
-    monkeypatch.setattr(cluster, "check_ports", lambda: None)
-    cluster.isolate("server1")
-
-    with cluster.kept(fresh=False):
-        assert cluster.faults() == {}
-        cluster.isolate("server2")
-
-    assert [one.name for one in cluster.faults_path.parent.iterdir()] == [LOCK_NAME]
+@pytest.mark.parametrize(
+    ("faults", "leaders", "keeping_up"),
+    [
+        ([], "abc", "abc"),
+        ([ServerFault("kill", "a")], "bc", ""),
+        ([ServerFault("wipe", "b"), ServerFault("pause", "c")], "", "a"),
+        ([one_way("b")], "ac", "ac"),
+        ([ServerFault("partition", "a", "b")], "abc", "ac"),
+        ([one_way("a", "b"), one_way("c", "a")], "bc", "a"),
+        ([ServerFault("partition", "a", "b"), ServerFault("isolate", "c")], "", "a"),
+        ([slow_link("b", "a")], "abc", "ac"),
+        ([slow_link("a")], "abc", "a"),
+        ([slow_disk("a"), slow_disk("b")], "abc", "ac"),
+        ([skew("a"), ServerFault("fill_disk", "b")], "abc", "abc"),
+    ],
+)
+def test_only_faults_that_cut_keep_a_server_from_leading(faults, leaders, keeping_up):
+    assert "".join(possible_leaders(faults, ABC)) == leaders
+    assert "".join(keeping_up_with("a", faults, ABC)) == keeping_up
 
 
-def test_status_and_down_on_a_stopped_cluster_create_no_file(tmp_path):
-    """`up` removes its directory while `local down` is still at work."""
-    configs = write_configs(tmp_path, 3, 4646, has_rpc=False)
-    cluster = LocalCluster(configs, tmp_path, print)
-
-    assert cluster.faults()["server1"] == ["down"]
-    cluster.down()
-
-    assert sorted(tmp_path.iterdir()) == configs
+def test_half_of_the_servers_is_no_majority():
+    assert possible_leaders([ServerFault("kill", "a")], "ab") == []
 
 
-def test_a_server_is_paused_although_the_disk_is_full(pretend, monkeypatch):
-    cluster = pretend()
-    monkeypatch.setattr(Path, "write_text", Mock(side_effect=OSError(ENOSPC, "full")))
+@pytest.mark.parametrize(
+    ("faults", "names", "told"),
+    [
+        ([slow_disk("a")], ABC, "only for 2 of 3 disks. To delay writes, slow down 1 more."),
+        ([slow_disk("a")], "abcde", "only for 3 of 5 disks. To delay writes, slow down 2 more."),
+        ([skew("b"), slow_disk("a")], ABC, "slow down 1 more."),
+        ([slow_disk("b"), slow_disk("a")], ABC, ""),
+        ([ServerFault("kill", "b"), slow_disk("a")], ABC, ""),
+        ([slow_disk("a")], "a", ""),
+        ([skew("a")], "abcde", "what 3 of 5 clocks say. To move the time, skew 2 more the same way."),
+        ([skew("b", -0.5), skew("a", 0.5)], ABC, "skew 1 more the same way."),
+        ([skew("b", -0.5), skew("a", -0.5)], ABC, ""),
+        ([slow_link("a")], ABC, ""),
+        ([slow_link("b")], ABC, "except from the clients of b."),
+        ([one_way("a", "c")], ABC, "except from the clients of c."),
+        ([slow_link("b"), slow_link("c")], ABC, ""),
+        ([slow_link("b", "c")], ABC, "neither server leads."),
+        ([ServerFault("partition", "a")], ABC, ""),
+        ([ServerFault("isolate", "b")], ABC, ""),
+        ([ServerFault("fail_disk", "b")], ABC, "Its history and snapshots are not hit."),
+    ],
+)  # fmt: skip
+def test_the_user_is_told_if_a_majority_hides_the_last_fault(faults, names, told):
+    text = what_to_expect(faults[-1], faults, names, leader="a")
 
-    cluster.send_signal("server1", "pause")
-
-    assert cluster.faults() == {"server1": ["paused"]}
-
-
-def test_opening_the_fault_switches_does_not_truncate_an_existing_file(tmp_path):
-    path = tmp_path / "other"
-    path.write_text(text := "a file that the variable names by mistake")
-
-    Switches(path)
-
-    assert path.read_text() == text
-
-
-async def test_a_server_whose_acls_hide_its_status_is_not_called_down(
-    pretend, monkeypatch
-):
-    cluster = pretend()
-    answers = [
-        ServerAnswer(cluster.servers[0].peer),
-        ServerAnswer(problem="knows no leader"),
-        ServerAnswer(problem=f"{NO_ANSWER} within 2 s"),
-    ]
-    monkeypatch.setattr(local, "ask_standing", AsyncMock(return_value=Standing()))
-    monkeypatch.setattr(local, "ask_server", AsyncMock(side_effect=answers))
-
-    standings, _ = await cluster.ask_all()
-
-    assert [one.role for one in standings] == ["leader", "no leader", "down"]
+    assert text.endswith(told)
+    assert bool(text) == bool(told)
 
 
-async def test_the_probe_of_a_server_waits_for_no_leader_and_no_quorum():
-    async with scripted_server() as server, open_session() as session:
-        server.on("/v1/agent/health", Answer({}))
-        as_json = {"Content-Type": "application/json"}
-        server.on("/v1/status/leader", Answer(b'""', headers=as_json))
-        server.on("/v1/nodes", Answer([]))
+def test_without_a_leader_nothing_is_said_to_be_hidden():
+    fault = slow_link("b", "c")
 
-        await ask_server(session, SimpleNamespace(url=server.address))
-
-    assert server.queries("/v1/status/leader") == [{"stale": ""}]
-    assert server.queries("/v1/nodes") == [{"per_page": "1", "consistent": "false"}]
+    assert what_to_expect(fault, [fault], ABC, leader="") == ""
 
 
-async def test_an_unhealthy_server_is_described_in_words():
-    health = {"server": {"ok": False, "message": "no leader"}}
-    async with scripted_server() as server, open_session() as session:
-        server.on("/v1/agent/health", Answer(health, status=500))
+@pytest.mark.parametrize(
+    ("later", "earlier", "replaces"),
+    [
+        (slow_link("a", "b"), ServerFault("slow_link", "a", "b", 5), True),
+        (slow_link("a", "b"), slow_link("b", "a"), False),
+        (slow_link("a", "b"), slow_link("a"), False),
+        (slow_link("a", "b"), one_way("a", "b"), False),
+        (one_way("a", "b"), ServerFault("partition", "a", "b"), True),
+        (one_way("a", "b"), one_way("b", "a"), False),
+        (ServerFault("partition", "a", "b"), ServerFault("partition", "b", "a"), True),
+        (ServerFault("partition", "a", "b"), ServerFault("partition", "a", "c"), False),
+    ],
+)
+def test_a_fault_replaces_one_of_its_kind_on_the_same_servers(later, earlier, replaces):
+    assert later.replaces(earlier) == replaces
 
-        answer = await ask_server(session, SimpleNamespace(url=server.address))
 
-    assert answer.problem == "not healthy: no leader"
+def test_a_fault_is_shown_with_its_links_and_its_time_rounded_up():
+    cut = ServerFault("partition", "a", "b", is_one_way=True, ends_at_s=100.2)
+
+    assert cut.shown(ABC, now_s=10) == FaultShown(
+        kind="partition",
+        server="a",
+        state="unable to send to b",
+        time_left="1m31s",
+        links=(LinkShown(sender="a", receiver="b", cut=True),),
+    )
+    assert cut.shown(ABC, now_s=200).title == "a is unable to send to b, 0s left"
+    slow = slow_link("a").shown("ab", now_s=0)
+    assert slow.title == "a is slow to send to the other servers (1s)"
+    assert slow.links == (LinkShown(sender="a", receiver="b", delay="1s"),)
+    assert one_way("a").shown(ABC, now_s=0).takes_out
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"),
+    [(0, "0s"), (-0.2, "-200ms"), (10, "10s"), (600, "10m"), (-3600, "-1h"), (5400, "1h30m"), (3610, "1h0m10s")],
+)  # fmt: skip
+def test_a_duration_is_written_as_it_is_typed(seconds, text):
+    assert duration_text(seconds) == text
+
+
+@pytest.mark.parametrize(
+    ("kind", "allowed", "refused"),
+    [
+        ("slow_disk", (0.001, 600), (0, -1, 601, math.nan)),
+        ("skew_clock", (0, -315_360_000), (-315_360_001, math.inf, math.nan)),
+    ],
+)
+def test_a_delay_or_skew_out_of_range_is_refused(kind, allowed, refused):
+    for by_s in allowed:
+        ServerFault(kind, "a", by_s=by_s)
+    for by_s in refused:
+        with pytest.raises(ValueError, match="seconds"):
+            ServerFault(kind, "a", by_s=by_s)
+
+
+def test_one_way_must_be_a_boolean():
+    with pytest.raises(TypeError, match="one_way='no'"):
+        ServerFault("partition", "a", is_one_way="no")
+
+
+@pytest.mark.parametrize(
+    ("count", "refused"),
+    [(1, {"isolate", "partition", "slow_link", "wipe"}), (2, {"wipe"}), (3, set())],
+)
+def test_small_clusters_cannot_have_every_fault(count, refused):
+    for kind in KINDS.keys() - refused:
+        check_size(kind, count)
+    for kind in refused:
+        with pytest.raises(
+            ValueError, match="two other" if kind == "wipe" else "peers"
+        ):
+            check_size(kind, count)

@@ -8,15 +8,18 @@ import pytest
 
 from nodestate.local import reporter
 from nodestate.local.cluster import LocalCluster, write_configs
+from nodestate.local.faults import ServerFault
 from nodestate.local.probe import ServerAnswer
 
-PAUSED, ISOLATED = ["paused"], ["isolated"]
+PAUSED, ISOLATED, DOWN = {"kind": "pause"}, {"kind": "isolate"}, {"kind": "kill"}
+SLOW = {"kind": "slow_disk", "by_s": 0.2}
+CUT = {"kind": "partition", "other": "server1"}
 
 
 @pytest.fixture
 def watched(tmp_path, monkeypatch):
     """A reporter on three servers, of which the first leads; the test sets time and faults."""
-    seen = SimpleNamespace(said=[], faults={}, now_s=0)
+    seen = SimpleNamespace(said=[], faults=[], now_s=0)
     configs = write_configs(tmp_path, 3, 4646, has_rpc=False)
     cluster = LocalCluster(configs, tmp_path, seen.said.append)
     cluster.faults_path.parent.mkdir()
@@ -29,7 +32,6 @@ def watched(tmp_path, monkeypatch):
     return seen
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("looks", "told"),
     [
@@ -42,9 +44,19 @@ def watched(tmp_path, monkeypatch):
             [({2: ISOLATED, 3: ISOLATED}, 1), ({2: ISOLATED, 3: ISOLATED}, 0)],
             ["server2 is isolated", "server3 is isolated", "server1 steps down: it has no majority"],
         ),
-        ([({1: PAUSED, 2: ["down"]}, 0)], ["server1 is paused"]),
+        ([({1: PAUSED, 2: DOWN}, 0)], ["server1 is paused"]),
+        # A slow server still leads, and a fault that is replaced has not ended.
+        (
+            [({1: SLOW}, 1), ({1: SLOW | {"by_s": 1}}, 1), ({}, 1)],
+            ["server1 is on a slow disk (200ms)", "server1 is on a slow disk (1s)", "server1 is no longer on a slow disk (1s)"],
+        ),
+        (
+            [({2: CUT}, 1), ({2: CUT, 3: CUT}, 0)],
+            ["server2 is cut off from server1", "server3 is cut off from server1", "server1 steps down: it has no majority"],
+        ),
+        ([({2: DOWN | {"ends_at_s": 0.0}}, 1)], ["server2 is down, 0s left"]),
         # A killed server stops answering before its process is seen to end.
-        ([({}, 0), ({1: ["down"]}, 3)], ["server3 leads, after 1.0 s without a leader"]),
+        ([({}, 0), ({1: DOWN}, 3)], ["server3 leads, after 1.0 s without a leader"]),
     ],
 )  # fmt: skip
 async def test_up_prints_each_fault_and_each_election_once(
@@ -52,7 +64,9 @@ async def test_up_prints_each_fault_and_each_election_once(
 ):
     for faults, leader in looks:
         watched.now_s += 1
-        watched.faults = {f"server{number}": words for number, words in faults.items()}
+        watched.faults = [
+            ServerFault(server=f"server{n}", **one) for n, one in faults.items()
+        ]
         files = [None, *watched.servers][leader]
         monkeypatch.setattr(reporter, "ask_leader", AsyncMock(return_value=files))
         await watched.reporter.look(None, {})
@@ -68,7 +82,7 @@ async def test_a_fault_during_a_leader_query_is_printed_before_the_election(
         if watched.faults:
             watched.now_s += 1.5
         else:
-            watched.faults = {"server1": PAUSED}
+            watched.faults = [ServerFault("pause", "server1")]
             if hangs:
                 await asyncio.Event().wait()
         return watched.servers[1]
@@ -91,7 +105,9 @@ async def test_up_prints_faults_even_if_the_faults_file_cannot_be_written(
     said = []
     configs = write_configs(tmp_path, 1, 4646, has_rpc=False)
     cluster = LocalCluster(configs, tmp_path, said.append)  # without a data directory
-    monkeypatch.setattr(cluster, "faults", Mock(return_value={"server1": PAUSED}))
+    monkeypatch.setattr(
+        cluster, "faults", Mock(return_value=[ServerFault("pause", "server1")])
+    )
 
     await reporter.Reporter(cluster, cluster.servers[0]).look(None, {})
 

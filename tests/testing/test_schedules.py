@@ -2,14 +2,18 @@
 
 import time
 from contextlib import suppress
+from datetime import timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import pytest_timeout
 
 from nodestate.client import ONCE, Query, Retries, SyncClient
 from nodestate.errors import NodestateError, ResponseError
-from nodestate.testing import At, given_faults
+from nodestate.local.faults import KINDS
+from nodestate.testing import At, given_faults, schedules
+from nodestate.testing.simulated.cluster import SimulatedProcess
 
 
 @pytest.mark.slow
@@ -55,7 +59,7 @@ def test_given_faults_runs_the_requested_number_of_schedules_each_on_an_empty_cl
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["kill", "pause", "isolate"])
+@pytest.mark.parametrize("kind", ["kill", "pause", "isolate", "partition"])
 def test_a_scheduled_server_fault_begins_at_its_request_and_ends_after_its_duration(
     kind,
 ):
@@ -134,6 +138,12 @@ def test_given_faults_refuses_bad_arguments():
         At(1, "kill", times=2)
     with pytest.raises(TypeError, match="parentheses"):
         given_faults(asks_once)
+    with pytest.raises(ValueError, match="wipe takes server, not seconds"):
+        At(1, "wipe", seconds=2)
+    with pytest.raises(ValueError, match="a delay of 0 seconds"):
+        At(1, "slow_link", delay_s=0)
+    with pytest.raises(ValueError, match="servers=2"):
+        given_faults("kill", "wipe", servers=2)
 
 
 @pytest.mark.slow
@@ -143,3 +153,95 @@ def test_the_leader_is_found_though_a_server_comes_back_during_the_election(seed
     steps = [At(1, "kill", seconds=0.01), At(1, "isolate")]
 
     given_faults(replay=steps, virtual_time=True, seed=seed)(asks_once)()
+
+
+def drawn(monkeypatch, *kinds, **options):
+    """Return the schedules that `given_faults` draws for a tool with three requests."""
+    played = []
+
+    def play(test, empty, steps):
+        played.extend(steps)
+        schedule = SimpleNamespace(requests=["GET /"] * 3, steps=steps)
+        return SimpleNamespace(schedule=schedule, error=None)
+
+    monkeypatch.setattr(schedules, "_play", play)
+    given_faults(*kinds, virtual_time=True, **options)(asks_once)()
+    return played
+
+
+def test_the_default_kinds_and_their_fields_stay_so_that_a_seed_draws_the_same(
+    monkeypatch,
+):
+    search = Mock(return_value=None)
+    monkeypatch.setattr(schedules, "_search", search)
+
+    drawn(monkeypatch)
+
+    _, kinds, choices, *_ = search.call_args.args
+    assert " ".join(kinds) == (
+        "lose_answers lose_requests answer_with slow isolate pause kill skew_clock"
+    )
+    assert list(choices.items()) == [
+        ("request", range(1, 6)),
+        ("times", (1, 2, 3, 30)),
+        ("status", (503, 500, 502, 504, 429)),
+        ("applied", (False, True)),
+        ("server", ("leader", "server1", "server2", "server3")),
+        ("seconds", (1.0, 5.0, 30.0)),
+        ("skew_s", (3600.0, -3600.0)),
+    ]
+
+
+@pytest.mark.slow
+def test_a_drawn_link_has_two_different_servers_or_goes_to_all(monkeypatch):
+    steps = drawn(monkeypatch, "partition", "slow_link", schedules=40)
+
+    pairs = {(one.server, one.other) for one in steps if one.other}
+    assert len(pairs) > 2
+    assert [pair for pair in pairs if pair[0] in {"leader", pair[1]}] == []
+    assert {one.one_way for one in steps} == {False, True}
+    assert len({one.delay_s for one in steps}) == 3
+
+
+def test_a_step_gives_its_fault_only_the_amount_that_its_kind_reads():
+    assert At(1, "kill").server_fault().by_s == 0
+    assert At(1, "skew_clock").server_fault().by_s == 3600
+    link = At(
+        1, "slow_link", other="follower", delay_s=timedelta(seconds=2)
+    ).server_fault()
+    assert (link.server, link.other, link.by_s) == ("leader", "follower", 2)
+
+
+def keeps_acknowledged_writes(cluster, faults):
+    acknowledged = set()
+    with faults, SyncClient(cluster.urls) as tool:
+        for name in "abcd":
+            with suppress(NodestateError):
+                tool.nodes.register_external({"Name": name})
+                acknowledged.add(name)
+            time.sleep(0.5)
+    for url in cluster.urls:
+        with SyncClient(url) as reader:
+            assert acknowledged <= {one.name for one in reader.nodes.list()}
+
+
+@pytest.mark.slow
+def test_no_drawn_fault_of_servers_loses_an_acknowledged_write():
+    given_faults(*KINDS, virtual_time=True, schedules=12)(keeps_acknowledged_writes)()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("during", ["wipe", "kill"])
+def test_a_scheduled_wipe_is_left_out_during_another_fault_of_a_server(
+    during, monkeypatch
+):
+    wiped = []
+    wipe = SimulatedProcess.wipe
+    monkeypatch.setattr(
+        SimulatedProcess, "wipe", lambda one: (wiped.append(one.files.name), wipe(one))
+    )
+    steps = [At(2, during, server="server1"), At(2, "wipe", server="server2")]
+
+    given_faults(replay=steps, virtual_time=True)(keeps_acknowledged_writes)()
+
+    assert wiped == (["server1"] if during == "wipe" else [])

@@ -22,6 +22,7 @@ from nodestate.config.listening import warning_about_container, warnings_about_l
 from nodestate.config.settings import (
     SECRET_SETTINGS,
     SETTINGS,
+    SWITCHES_VARIABLE,
     ServerConfig,
     description,
     is_path,
@@ -37,6 +38,7 @@ from nodestate.config.sources import (
 from nodestate.errors import ConfigError
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.system import systemd
+lazy from nodestate.local.switched import with_switches
 lazy from nodestate.tls import contexts
 
 DEV_PORT_DEFAULT = 4646
@@ -181,10 +183,11 @@ def _run_server(
 ) -> int:
     # Imported late: help, completion and usage errors do not need the server.
     with loading():
-        from nodestate.local import switched  # noqa: PLC0415  see above
         from nodestate.server import server  # noqa: PLC0415  see above
 
-    parts = switched.with_switches(server.SYSTEM_PARTS, os.environ)
+        parts = server.SYSTEM_PARTS
+        if switches_path := os.environ.get(SWITCHES_VARIABLE):
+            parts = with_switches(parts, Path(switches_path))
     return server.run(config, greet, settings, parts)
 
 

@@ -1,11 +1,14 @@
-"""`local …`: inspect, break and heal the cluster that `nodestate up` runs in another terminal."""
+"""`local …`: inspect and stop the cluster that `nodestate up` runs, and silence its nodes.
+
+`local_faults` has the commands that break and heal its servers.
+"""
 
 import asyncio
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Annotated, Final
+from typing import Final
 
 import psutil
 
@@ -24,13 +27,12 @@ from nodestate.cli.terminal import columns
 from nodestate.client import DEFAULT_ADDRESS
 from nodestate.client.client import split_addresses
 from nodestate.local.cluster import (
-    FOLLOWER,
-    LEADER,
     LocalCluster,
     find_running,
     hosts_in,
 )
 from nodestate.local.ending import ClusterError
+from nodestate.local.faults import FOLLOWER, LEADER
 from nodestate.local.probe import Standing
 from nodestate.local.processes import ServerFiles
 lazy from nodestate.local.simulated import set_silence
@@ -39,17 +41,15 @@ LIVE_S: Final = 1.0
 NEWEST_ROWS: Final = 50
 HEADINGS: Final = "SERVER ROLE TERM COMMIT APPLIED LAG DIGEST MEMORY ADDRESS"
 _CLEAR: Final = "\x1b[H\x1b[J"
-_Server = Annotated[str, f"<server|{LEADER}|{FOLLOWER}>"]
-_AnyServer = Annotated[str, f"[<server|{LEADER}|{FOLLOWER}>]"]
 _FILTER_EXAMPLE: Final = """-filter 'Datacenter == "dc2"'"""
-_ADDRESS_FLAG: Final = Flag(
+ADDRESS_FLAG: Final = Flag(
     "address",
     "<url>",
     f"a local server; else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}",
 )
 _FILTER_FLAGS: Final = [
     Flag("filter", "<expression>", "which nodes, as for 'node status'"),
-    _ADDRESS_FLAG,
+    ADDRESS_FLAG,
 ]
 
 
@@ -62,17 +62,20 @@ def cluster_errors() -> Iterator[None]:
 
 
 @contextmanager
-def _running(session: Session, advice: str = "") -> Iterator[LocalCluster]:
+def found_cluster(
+    session: Session, advice: str = "", say: Callable[[str], None] | None = None
+) -> Iterator[LocalCluster]:
     """Yield the running local cluster that `-address` or the environment names.
 
-    If there is none, raise `CommandError` with `advice` appended to its message.
+    If there is none, raise `CommandError` with `advice` appended to its message. The cluster's
+    messages go to `say`, by default to standard output.
     """
     address = session.setting("address", "ADDR", DEFAULT_ADDRESS)
     if "@" in address:  # the error below must not quote a password
         with error_prefix("Error"):
             address = ",".join(split_addresses(address))
     hosts = hosts_in(address)
-    cluster = find_running(hosts, session.console.output)
+    cluster = find_running(hosts, say or session.console.output)
     if cluster is None:
         raise CommandError(
             f"No cluster of 'nodestate up' runs at {', '.join(hosts)}{advice}",
@@ -85,7 +88,7 @@ def _running(session: Session, advice: str = "") -> Iterator[LocalCluster]:
 
 
 def show_status(cluster: LocalCluster, *, live: bool = False) -> int:
-    """Print a line for each server; the exit code says whether all of them serve."""
+    """Print a line for each server; the exit code says whether all serve and have no fault."""
     with suppress(KeyboardInterrupt):
         while True:
             standings, problems = asyncio.run(cluster.ask_all())
@@ -123,11 +126,11 @@ def to_table(
     "local status",
     does="read",
     asks="nobody",
-    flags=[switch("live", "again every second"), _ADDRESS_FLAG],
+    flags=[switch("live", "again every second"), ADDRESS_FLAG],
 )
 def _status(session: Session) -> int:
     """Show which server leads, and which servers have a fault."""
-    with _running(session) as cluster:
+    with found_cluster(session) as cluster:
         return show_status(cluster, live=session.args.live)
 
 
@@ -140,7 +143,7 @@ def _status(session: Session) -> int:
         from_flag(f"begin at this index; else the newest {NEWEST_ROWS} rows are shown"),
         switch("follow", "go on with new rows, until the cluster stops"),
         switch("json", "print a line of JSON for each row, with all its fields"),
-        _ADDRESS_FLAG,
+        ADDRESS_FLAG,
     ],
 )
 def _log(session: Session) -> int:
@@ -154,50 +157,8 @@ def _log(session: Session) -> int:
         from nodestate.cli.cluster.log_table import show_log  # noqa: PLC0415
 
     advice = "; 'nodestate operator journal' reads the log in any data directory"
-    with _running(session, advice) as cluster:
+    with found_cluster(session, advice) as cluster:
         return show_log(session, cluster, NEWEST_ROWS)
-
-
-@command("local isolate", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
-def _isolate(session: Session, server: _Server) -> None:
-    """Partition a server from its peers; clients still reach it."""
-    with _running(session) as cluster:
-        cluster.isolate(server)
-
-
-@command("local kill", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
-def _kill(session: Session, server: _Server) -> None:
-    """Crash a server, with SIGKILL."""
-    with _running(session) as cluster:
-        cluster.send_signal(server, "kill")
-
-
-@command("local pause", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
-def _pause(session: Session, server: _Server) -> None:
-    """Freeze a server, with SIGSTOP."""
-    with _running(session) as cluster:
-        cluster.send_signal(server, "pause")
-
-
-@command("local resume", LEADER, does="write", asks="nobody", flags=[_ADDRESS_FLAG])
-def _resume(session: Session, server: _Server) -> None:
-    """Unfreeze a paused server."""
-    with _running(session) as cluster:
-        cluster.send_signal(server, "resume")
-
-
-@command("local restart", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
-def _restart(session: Session, server: _Server) -> None:
-    """Restart a server, or start a killed one."""
-    with _running(session) as cluster:
-        cluster.restart(server)
-
-
-@command("local heal", does="write", asks="nobody", flags=[_ADDRESS_FLAG])
-def _heal(session: Session, server: _AnyServer = "") -> None:
-    """Start, resume and reconnect one server, or all."""
-    with _running(session) as cluster:
-        cluster.heal(server)
 
 
 @command(
@@ -223,12 +184,12 @@ def _set_silence(session: Session, node: str, *, is_silencing: bool) -> None:
     expression = session.args.filter or ""
     if not (node or expression):
         raise session.refuse("Give a node's name, or -filter")
-    with _running(session) as cluster:
+    with found_cluster(session) as cluster:
         set_silence(cluster, node, expression, is_silencing=is_silencing)
 
 
-@command("local down", does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
+@command("local down", does="destroy", asks="nobody", flags=[ADDRESS_FLAG])
 def _down(session: Session) -> None:
     """Stop the cluster, as Ctrl-C does."""
-    with _running(session) as cluster:
+    with found_cluster(session) as cluster:
         cluster.down()

@@ -101,6 +101,7 @@ from nodestate.system.metrics import MetricsRegistry
 from nodestate.watches.event_buffer import EventBuffer
 from nodestate.watches.observers import Observer
 from nodestate.watches.watch import Watch, WatchKey, record_key, table_key
+from nodestate.wire.doctor import FaultShown
 from nodestate.wire.nodes import ServerListed
 from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 
@@ -154,7 +155,7 @@ class Backend:
     - `is_in_dispute` says whether no majority of servers has the same state.
     - `receive_snapshot` starts receiving a snapshot that a client uploads.
     - `clock_warning` returns a text that says how far this machine's clock is off, or "".
-    - `fault_of` names the fault that was injected into a server of a local cluster, or is "".
+    - `injected_faults` returns the faults that the servers of a local cluster have now.
     - `is_local` says whether this server belongs to a local cluster that `nodestate up` runs.
     """
 
@@ -176,7 +177,7 @@ class Backend:
     logger: FilteringBoundLogger
     agents: AgentRouter | None = None
     clock_warning: Callable[[], str] = lambda: ""
-    fault_of: Callable[[str], str] = lambda _: ""
+    injected_faults: Callable[[], tuple[FaultShown, ...]] = tuple
     is_local: bool = False
     node_order: NodeOrder = shuffled
     history: History | None = None

@@ -1,7 +1,6 @@
 """A server's checkup: the facts for `doctor` that are kept out of the public metrics."""
 
 import asyncio
-import shutil
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -85,7 +84,8 @@ class Checkups:
         config = self._config
         # Start one measurement at a time, or they would pile up while the disk hangs.
         if self._measuring is None or self._measuring.done():
-            self._measuring = asyncio.create_task(self._disk.compute(self._free_bytes))
+            measuring = self._disk.compute(self._disk.free_bytes)
+            self._measuring = asyncio.create_task(measuring)
         done, _ = await asyncio.wait([self._measuring], timeout=DISK_S_MAX)
         return Checkup(
             free_bytes=done.pop().result() if done else None,
@@ -101,9 +101,3 @@ class Checkups:
             seals_keys=bool(config.backup_public_keys),
             journal_loss=self._journal_loss(),
         )
-
-    def _free_bytes(self) -> int | None:
-        try:
-            return shutil.disk_usage(self._config.data_dir).free
-        except OSError:
-            return None

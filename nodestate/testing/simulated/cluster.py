@@ -15,6 +15,7 @@ import structlog
 
 from nodestate.client.times import in_seconds
 from nodestate.config.sources import load_config
+from nodestate.errors import JournalError
 from nodestate.history.file import HistoryFile
 from nodestate.local.processes import (
     LOG_TAIL_LINES,
@@ -22,7 +23,7 @@ from nodestate.local.processes import (
     Setting,
     take_free_ports,
 )
-from nodestate.local.switched import SwitchedClock, SwitchedNetwork
+from nodestate.local.switched import switched_parts
 from nodestate.server import server
 from nodestate.system.logs import LogFeed
 from nodestate.system.tool_environment import bypassing_proxies, leading_to
@@ -148,19 +149,22 @@ class SimulatedProcess(SwitchedProcess):
         spawner.spawn(self._serve(spawner), name="start")
 
     async def _serve(self, spawner: SimulatedSpawner) -> None:
-        network = SwitchedNetwork(self._loop.view(), self.switches)
+        network = self._loop.view()
         parts = server.Parts(
-            clock=SwitchedClock(SimulatedClock(), self.switches),
+            clock=SimulatedClock(),
             ids=SeededIds(self._rng),
             make_disk=lambda *_: self._disk,
             make_history_file=lambda _: HistoryFile(None),
             make_network=lambda *_, **__: network,
         )
+        parts = switched_parts(parts, self.switches)
         await _GuestServer(self._config, spawner, LogFeed(), parts).start()
 
     def _fail(self, error: BaseException) -> None:
         self.log(f"server failed: {error!r}")
-        self._loop.errors.append(error)
+        is_injected = self.switches.has_failed and isinstance(error, JournalError)
+        if not is_injected:
+            self._loop.errors.append(error)
         self.kill()
 
     @override
@@ -176,6 +180,10 @@ class SimulatedProcess(SwitchedProcess):
     @override
     def terminate(self) -> None:
         self.kill()
+
+    @override
+    def wipe(self) -> None:
+        self._disk = MemoryDisk(delay=Delay(self._rng))
 
     @override
     def freeze(self) -> None:

@@ -136,6 +136,9 @@ class MemoryDisk:
         """Open a file as if it were mapped into memory: its writes are not synced."""
         return MappedMemoryFile(self, self._contents[name])
 
+    def free_bytes(self) -> int | None:
+        return self.bytes_free
+
     def boot_id(self) -> bytes:
         """Return an id that changes with each power cut."""
         return self._boot_count.to_bytes(16, "big")

@@ -2,18 +2,20 @@
 
 import pytest
 
+from nodestate.local.faults import ServerFault
 from nodestate.model.text import Timestamp
 from nodestate.raft.members import VOTERS_MAX
 from nodestate.server.api.endpoints.doctor.findings import Facts, ServerFacts, diagnose
 from nodestate.server.calls.checkups import Checkup
 
 SILENT = {"answers": False}
+OUT = {"is_out": True}
 NO_SPARE = "If one more server fails, nothing can be changed"
 EMPTIED = {"has_other_directory": True, "replication_log_entries": 1}
 SAVING = {"backup_interval_seconds": 60, "backup_files": 1}
 
 
-def diagnosis(*changes, count=3, is_local=False, has_leader=True):
+def diagnosis(*changes, count=3, is_local=False, has_leader=True, faults=()):
     """Judge a sound cluster whose first servers differ, in fields or gauges, by `changes`."""
     servers = []
     for number, change in enumerate([*changes, *[{}] * (count - len(changes))]):
@@ -37,6 +39,7 @@ def diagnosis(*changes, count=3, is_local=False, has_leader=True):
         has_variables=True,
         is_permitted=True,
         is_local=is_local,
+        faults=tuple(one.shown([x.name for x in servers], 0) for one in faults),
     )
     return diagnose(facts)
 
@@ -103,30 +106,55 @@ def test_a_leader_that_reaches_no_peer_is_reported_as_cut_off():
 
 
 @pytest.mark.parametrize(
-    ("changes", "titles"),
+    ("changes", "faults", "titles"),
     [
-        ([], []),
-        ([SILENT], ["s0 does not answer", NO_SPARE]),
-        ([{"fault": "paused, isolated"}], ["s0 is paused and isolated", NO_SPARE]),
+        ([], [], []),
+        ([SILENT], [], ["s0 does not answer", NO_SPARE]),
         (
-            [SILENT, SILENT, {"fault": "isolated"}],
+            [OUT],
+            [ServerFault("pause", "s0"), ServerFault("isolate", "s0", ends_at_s=7.5)],
+            ["s0 is paused and isolated, 8s left", NO_SPARE],
+        ),
+        (
+            [SILENT, SILENT, OUT],
+            [ServerFault("isolate", "s2")],
             ["s2 is isolated, so it has no leader", "s2 is isolated"],
         ),
         (
-            [{**SILENT, "fault": "down"}, {**SILENT, "fault": "paused"}],
-            [
-                "s2 has no leader: s0 is down, s1 is paused",
-                "s0 is down",
-                "s1 is paused",
-            ],
+            [SILENT | OUT, SILENT | OUT],
+            [ServerFault("kill", "s0"), ServerFault("pause", "s1"), ServerFault("fail_disk", "s1")],
+            ["s2 has no leader: s0 is down, s1 is paused", "s1 is on a failing disk", "s0 is down", "s1 is paused"],
+        ),
+        (
+            [SILENT, SILENT],
+            [ServerFault("partition", "s2", "s0")],
+            ["s2 has no leader: s2 is cut off from s0", "s2 is cut off from s0", "s2 cannot reach s0", "s2 cannot reach s1"],
+        ),
+        (
+            [{}, {}, {"replication_clock_offset_seconds": 60}],
+            [ServerFault("skew_clock", "s2", by_s=60)],
+            ["s2 is on a wrong clock (1m)", "The clock of s2 is 1m0s ahead"],
         ),
     ],
-)
-def test_a_local_clusters_findings_are_only_faults_with_a_heal_command(changes, titles):
-    findings = diagnosis(*changes, is_local=True).findings
+)  # fmt: skip
+def test_a_local_clusters_findings_are_only_faults_with_a_heal_command(
+    changes, faults, titles
+):
+    findings = diagnosis(*changes, is_local=True, faults=faults).findings
 
     assert [one.title for one in findings] == titles
     assert all(one.command.startswith("nodestate local heal ") for one in findings)
+
+
+def test_a_leader_with_a_slow_disk_still_leads_but_no_spare_is_promised():
+    found = diagnosis(is_local=True, faults=[ServerFault("slow_disk", "s2", by_s=1)])
+
+    assert found.summary == "s2 leads, despite 1 injected fault."
+    assert [one.fault for one in found.servers] == ["", "", "on a slow disk (1s)"]
+    assert [one.kind for one in found.faults] == ["slow_disk"]
+    assert [(one.check, one.severity, one.server) for one in found.findings] == [
+        ("fault", "warning", "s2")
+    ]
 
 
 @pytest.mark.parametrize("lost_count", [1, 3])

@@ -17,6 +17,7 @@ from tests.waiting import until
 
 PAGE = "docs/start/break-a-cluster.md"
 ELECTION = r"server\d leads, after \d+\.\d s without a leader"
+CUT_OFF = "cut off from the other servers"
 NAMES = ("server1", "server2", "server3")
 RECORD_SCREENS = """window.screens = new Set();
 new MutationObserver(() => {
@@ -49,7 +50,9 @@ def page(own_page):
         assert re.findall(r"(server\d) leads", summary) == leaders, screen
         assert re.findall(r"(server\d) leads", heading) in ([], leaders), screen
         assert leaders or "does not answer" not in notes, screen
-        for name, fault in re.findall(r"(server\d) is (isolated|paused)", heading):
+        for name, fault in re.findall(
+            r"(server\d) is (cut off from the other servers|paused)", heading
+        ):
             assert rows[name] == fault, screen
 
 
@@ -86,13 +89,14 @@ def assert_no_fault(page):
 def test_the_guide_shows_a_partition_a_refused_write_and_the_healing(up, page):
     first = up.addresses.split(",")[0]
     commands = [command for command, _ in commands_of(PAGE)]
-    _, isolate, status, refused, accepted, stale, heal, read, silence, revive = commands
+    _, partition, status, refused, accepted, stale, heal, read, *_ = commands
+    silence, revive = commands[-2:]
 
     assert run(up, f"{read} -verbose").count(" 198.18.0.") == 3
-    run(up, isolate)
-    assert column(run(up, status), 0, 1)["server1"] == "isolated"
+    run(up, partition)
+    assert f"server1 is {CUT_OFF}\n" in run(up, status)
     until(lambda: re.search("server1: .*no leader", run(up, status)))
-    until(lambda: "server1 is isolated\n" in up.output())
+    until(lambda: f"server1 is {CUT_OFF}\n" in up.output())
     assert "No cluster leader" in run(up, refused)
     run(up, accepted)
     assert "ineligible" not in run(up, stale)
@@ -104,17 +108,15 @@ def test_the_guide_shows_a_partition_a_refused_write_and_the_healing(up, page):
     expect(page.get_by_text("may be old: server1 has no leader")).to_be_visible()
     expect(main(page)).not_to_contain_text(re.compile("does not answer|cannot reach"))
     click(page, "link", "Servers")
-    expect(headline(page)).to_have_text("server1 is isolated, so it has no leader")
-    expect(page.locator(".lane .dim")).to_contain_text(
-        ["isolated", "unknown", "unknown"]
-    )
+    expect(headline(page)).to_have_text(f"server1 is {CUT_OFF}, so it has no leader")
+    expect(page.locator(".lane .dim")).to_contain_text([CUT_OFF, "unknown", "unknown"])
     expect(page.locator(".chart:has(.silent)")).to_have_count(1)
     assert_accessible(page)
 
     page.unroute_all(behavior="ignoreErrors")
-    assert_only_fault(page, "server1", "isolated")
+    assert_only_fault(page, "server1", CUT_OFF)
     members = page.request.get(f"{first}/v1/metrics/servers").json()
-    assert [one.get("Fault") for one in members] == ["isolated", None, None]
+    assert [one.get("Fault") for one in members] == [CUT_OFF, None, None]
     click(page, "link", "Fleet")
     expect(headline(page)).to_have_text("2 of 3 nodes are ready, 1 ineligible")
 
@@ -156,3 +158,36 @@ def test_local_resume_leader_resumes_the_paused_former_leader_after_an_election(
 
     until(lambda: f"{name} serves again\n" in up.output()[before:])
     assert_no_fault(page)
+
+
+def test_the_page_shows_each_link_with_its_direction_and_time_and_a_slow_server_leads(
+    up, page
+):
+    def links():
+        rows = page.get_by_role("table", name="Links").get_by_role("row")
+        texts = [row.locator("th, td").all_text_contents() for row in rows.all()]
+        return [[re.sub(r"\d+m\w* left", "T left", x) for x in row] for row in texts]
+
+    page.goto(f"{up.addresses.split(',')[0]}/ui/servers")
+    assert_no_fault(page)
+    assert links() == []
+    run(up, "nodestate operator raft transfer-leadership -peer-id server1")
+
+    run(up, "nodestate local partition server2 server3 -one-way -for 50m")
+    run(up, "nodestate local slow-link server1 server2 -by 20ms")
+    run(up, "nodestate local slow-disk server1 -by 30ms -for 50m")
+
+    lane = page.locator(".lane", has_text="server1")
+    expect(lane).to_contain_text(
+        re.compile(r"leads.*on a slow disk \(30ms\), \w+ left")
+    )
+    assert links() == [
+        ["Link", "to server1", "to server2", "to server3"],
+        ["from server1", "", "20ms slower", "no fault"],
+        ["from server2", "no fault", "", "cut, T left"],
+        ["from server3", "no fault", "no fault", ""],
+    ]
+    assert_accessible(page)
+    run(up, "nodestate local heal")
+    assert_no_fault(page)
+    assert links() == []

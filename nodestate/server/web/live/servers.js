@@ -31,6 +31,8 @@ export const mayBeOld = () => isLeaderless() || isCutOff();
 export let diagnosis = { Findings: [] };
 export const alarms = () =>
   diagnosis.Findings.filter((one) => ["critical", "warning"].includes(one.Severity));
+/** Only a cluster of `nodestate up` has any. */
+export const injectedFaults = () => diagnosis.Faults ?? [];
 export const pause = () => alarms().find((one) => one.Check === "scheduler-paused");
 
 addEventListener("signout", () => {
@@ -69,8 +71,8 @@ async function readServers() {
   return members.map(toServer);
 }
 
-function roleOf(name, fault) {
-  if (fault) return "silent";
+function roleOf(name, faults) {
+  if (faults.some((one) => one.TakesOut)) return "silent";
   // Without a leader, the asked server cannot tell a dead peer from its own isolation.
   if (!diagnosis.Leader) return "unknown";
   if (name === diagnosis.Leader) return "leads";
@@ -81,7 +83,7 @@ const isAway = (name) =>
   diagnosis.Findings.some((one) => one.Check === "server-away" && one.Server === name);
 
 function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
-  const fault = diagnosis.Servers?.find((one) => one.Name === name)?.Fault;
+  const faults = injectedFaults().filter((one) => one.Server === name);
   const find = (kind, suffix) =>
     metrics?.[kind].find((one) => one.Name === `${PREFIX}${suffix}`);
   const gauge = (name) => find("Gauges", name)?.Value ?? 0;
@@ -89,8 +91,8 @@ function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
   return {
     name,
     isVoter,
-    fault,
-    role: roleOf(name, fault),
+    faults,
+    role: roleOf(name, faults),
     hasFigures: Boolean(metrics),
     // The metrics may be from just before the election.
     leaderTerm: gauge("is_leader") ? gauge("term") : null,

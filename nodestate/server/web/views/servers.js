@@ -2,7 +2,7 @@
 import { join, number, span } from "../format.js";
 import { html } from "../html.js";
 import { currentOrigin } from "../live/api.js";
-import { alarms, diagnosis, roleIn, samples } from "../live/servers.js";
+import { alarms, diagnosis, injectedFaults, roleIn, samples } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { link } from "../route.js";
 import { Log } from "./log.js";
@@ -83,9 +83,45 @@ export function ServersView() {
         </div>
         <p class="faint">${SYNC_NOTE}</p>
       </div>
+      ${isAnswered && html`<${Links} names=${servers.map((one) => one.name)} />`}
       <div>${isAnswered && diagnosis.Findings.map(findingRow)}</div>
       ${diagnosis.Servers && html`<${Members} />`}
       ${may.readServerLog() && log}
+    </div>
+  `;
+}
+
+const withTimeLeft = (text, { TimeLeft: left }) => (left ? `${text}, ${left} left` : text);
+const stateOf = (fault) => withTimeLeft(fault.State, fault);
+
+/** A row for each sender and a column for each receiver, while a fault hits any link. */
+function Links({ names }) {
+  const faults = injectedFaults().filter((one) => one.Links.length);
+  if (!faults.length) return null;
+  function cell(sender, receiver) {
+    if (sender === receiver) return "";
+    const lines = faults.flatMap((fault) =>
+      fault.Links.filter((one) => one.Sender === sender && one.Receiver === receiver).map(
+        ({ Cut: isCut, Delay: delay }) => html`
+          <p class=${isCut ? "is-down" : "is-closed"}>
+            ${withTimeLeft(isCut ? "cut" : `${delay} slower`, fault)}
+          </p>
+        `,
+      ),
+    );
+    return lines.length ? lines : html`<span class="dim">no fault</span>`;
+  }
+  const columns = [
+    { title: "Link", look: "name", cell: (name) => html`<strong>from ${name}</strong>` },
+    ...names.map((receiver) => ({
+      title: `to ${receiver}`,
+      look: "prose",
+      cell: (sender) => cell(sender, receiver),
+    })),
+  ];
+  return html`
+    <div>
+      <${Table} label="Links" columns=${columns} rows=${names} keyOf=${(name) => name} />
     </div>
   `;
 }
@@ -158,7 +194,7 @@ function headline({ servers, leader }) {
 
 const extent = ({ from, to }) => ({ left: `${from}%`, width: `${to - from}%` });
 
-function Lane({ name, note, figures, children }) {
+function Lane({ name, note, faults = [], figures, children }) {
   const figure = ([value, label]) => html`
     <p>
       <b>${value}</b>
@@ -170,6 +206,7 @@ function Lane({ name, note, figures, children }) {
       <div>
         <p class="cut"><strong>${name}</strong></p>
         <p class="dim">${note}</p>
+        ${faults.map((one) => html`<p class="is-closed">${stateOf(one)}</p>`)}
       </div>
       <div class="chart" aria-hidden="true">${children}</div>
       <div class="figures">${figures.map(figure)}</div>
@@ -205,10 +242,12 @@ function ServerLane({ server, sample, slices }) {
   }
   const role = roleIn(sample, server.name);
   const isAsked = sample.servers.length > 0 && server.name === diagnosis.Server;
+  const absence = server.faults.filter((one) => one.TakesOut).map(stateOf);
+  const hindrances = server.faults.filter((one) => !one.TakesOut);
   const note = {
     leads: join(["leads", server.leaderTerm && `term ${server.leaderTerm}`]),
     follows: server.isVoter ? "follows" : "catches up, no vote yet",
-    silent: html`<span class="is-down">${server.fault || "does not answer"}</span>`,
+    silent: html`<span class="is-down">${absence.join(" and ") || "does not answer"}</span>`,
     unknown: isAsked ? "has no leader" : "unknown",
   }[role];
   // A server that is cut off would be "0 entries behind" itself.
@@ -221,7 +260,7 @@ function ServerLane({ server, sample, slices }) {
     sample.servers.length > 1 && agreement(server),
   ].filter(Boolean);
   return html`
-    <${Lane} name=${server.name} note=${note} figures=${showsFigures ? figures : []}>
+    <${Lane} name=${server.name} note=${note} faults=${hindrances} figures=${showsFigures ? figures : []}>
       ${stretches.map(
         (stretch) => html`<i class=${stretch.role} style=${extent(stretch)} />`,
       )}

@@ -26,10 +26,12 @@ from nodestate.wire.doctor import (
     UNKNOWN,
     WARNING,
     Diagnosis,
+    FaultShown,
     Finding,
     ServerShown,
     advice_for_loss,
     is_access_denied,
+    states_of,
 )
 
 DAY_S: Final = 86_400
@@ -43,14 +45,22 @@ BACKUP_INTERVALS_MAX: Final = 2
 READ_LOG: Final = "journalctl -u nodestate -n 50"
 RESTART: Final = "systemctl restart nodestate"
 SAVE_STALE: Final = "nodestate operator snapshot save -stale -keyring last.keyring"
+_CHECKS_OF_FAULTS: Final = {
+    "partition": ("server-behind", "unchecked"),
+    "slow_link": ("server-behind", "unchecked"),
+    "slow_disk": ("server-behind",),
+    "fill_disk": ("disk",),
+    "skew_clock": ("clock",),
+}
+"""The further checks that a fault of a local cluster can fail. The remedy is then to heal it."""
 _PORTS: Final = {"api": "http", "replication": "peer", "rpc": "rpc"}
 
 
 class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The facts that `doctor` has gathered about one server.
 
-    `trailing_entries` and `silence_s` are as the leader sees the server. `fault` names the faults
-    that `nodestate local` has injected into the server.
+    `trailing_entries` and `silence_s` are as the leader sees the server. `is_out` is set if a
+    fault of a local cluster keeps the server from leading and voting.
     """
 
     name: str
@@ -65,7 +75,7 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     silence_s: float = 0.0
     is_lag_unknown: bool = False
     """Set on the asked server's own facts if the leader did not say how far the members lag."""
-    fault: str = ""
+    is_out: bool = False
     has_other_directory: bool = False
     """Set if the asked server's log does not list this server's present data directory."""
     is_too_old: bool = False
@@ -86,7 +96,7 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_away(self) -> bool:
-        return bool(self.fault) or not self.answers
+        return self.is_out or not self.answers
 
     @property
     def has_lost_journal(self) -> bool:
@@ -127,6 +137,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     is_permitted: bool
     is_local: bool = False
     """Whether this is a throwaway cluster that `nodestate up` runs."""
+    faults: tuple[FaultShown, ...] = ()
     scheme: str = "http"
     configured_addresses: tuple[str, ...] = ()
     """The HTTP addresses of the servers in the asked server's settings."""
@@ -183,7 +194,15 @@ def diagnose(facts: Facts) -> Diagnosis:
         facts = msgspec.structs.replace(facts, leader="")
     findings = [
         finding
-        for rule in (_members, _leader, _leaders_work, _access, _backups, _unchecked)
+        for rule in (
+            _faults,
+            _members,
+            _leader,
+            _leaders_work,
+            _access,
+            _backups,
+            _unchecked,
+        )
         for finding in rule(facts)
     ]
     findings += (
@@ -210,7 +229,8 @@ def diagnose(facts: Facts) -> Diagnosis:
         leader=facts.leader,
         summary=_leadership(facts) + _newest_backup(facts),
         findings=tuple(findings),
-        servers=tuple(map(_shown, facts.servers)),
+        servers=tuple(_shown(one, facts) for one in facts.servers),
+        faults=facts.faults,
     )
 
 
@@ -220,7 +240,7 @@ def _is_leader_in_reach(facts: Facts) -> bool:
     If the asked server leads, it must reach a majority. Raft's own view is not enough: a server
     that is cut off keeps its leader until a timeout.
     """
-    if facts.own.fault:
+    if facts.own.is_out:
         return False
     if facts.leader == facts.asked:
         return sum(not one.is_away for one in facts.voters) >= facts.quorum
@@ -230,7 +250,9 @@ def _is_leader_in_reach(facts: Facts) -> bool:
 def _for_local_cluster(findings: list[Finding], facts: Facts) -> Iterator[Finding]:
     """Fit the advice to a throwaway cluster, which has no systemd and needs no backups."""
     heal = f"nodestate local heal -address=http://{facts.own.http_address}"
-    healed = {"server-away", "no-spare"}
+    healed = {"fault", "server-away", "no-spare", "no-member"}
+    for fault in facts.faults:
+        healed.update(_CHECKS_OF_FAULTS.get(fault.kind, ()))
     if not (facts.has_lost_majority or facts.is_left_empty):
         healed.add("no-leader")
     for one in findings:
@@ -240,7 +262,7 @@ def _for_local_cluster(findings: list[Finding], facts: Facts) -> Iterator[Findin
             yield one
 
 
-def _shown(server: ServerFacts) -> ServerShown:
+def _shown(server: ServerFacts, facts: Facts) -> ServerShown:
     ends = {
         port: Timestamp(int(end_s) * NANOSECONDS)
         for port, end_s in server.certificate_ends_s.items()
@@ -251,14 +273,14 @@ def _shown(server: ServerFacts) -> ServerShown:
         peer_address=server.peer_address,
         release=server.release,
         certificates=ends if server.gauges else None,
-        fault=server.fault,
+        fault=states_of(server.name, facts.faults),
     )
 
 
 def _leadership(facts: Facts) -> str:
     if not facts.leader:
         text = f"Without a leader, nothing can be changed through {facts.asked}."
-        unknown = [one for one in facts.voters if not (one.answers or one.fault)]
+        unknown = [one for one in facts.voters if not (one.answers or one.is_out)]
         if len(unknown) >= facts.quorum:
             return f"{text} The servers that it cannot reach may have a leader."
         return text
@@ -269,6 +291,10 @@ def _leadership(facts: Facts) -> str:
         return f"{facts.leader} leads. {share} would fail at a restart."
     if facts.spare_count <= 0:
         return f"{facts.leader} leads. The cluster needs every server that still works."
+    if (
+        facts.faults
+    ):  # a server that counts as spare may have a cut link, or a full disk
+        return f"{facts.leader} leads, despite {_counted(len(facts.faults), 'injected fault')}."
     spare = _counted(facts.spare_count, "server")
     return f"{facts.leader} leads. The cluster would survive the loss of {spare}."
 
@@ -285,13 +311,22 @@ def _newest_backup(facts: Facts) -> str:
 # The cluster
 
 
+def _faults(facts: Facts) -> Iterator[Finding]:
+    """Name the faults of a local cluster that take no server out; `_members` names the others."""
+    for fault in facts.faults:
+        if not fault.takes_out:
+            yield Finding(
+                check="fault", severity=WARNING, server=fault.server, title=fault.title
+            )
+
+
 def _members(facts: Facts) -> Iterator[Finding]:
     if not facts.is_member or facts.is_left_empty:
         return  # the members refuse the asked server, which would report them as away
     has_room_for_voter = len(facts.voters) < VOTERS_MAX
     for server in facts.servers:
         name = server.name
-        if facts.own.fault and not server.fault:
+        if facts.own.is_out and not server.is_out:
             continue  # the asked server's own fault explains why `server` is not heard
         if server.is_away and server.is_too_old:
             yield Finding(
@@ -352,8 +387,13 @@ def _members(facts: Facts) -> Iterator[Finding]:
 
 
 def _absence(server: ServerFacts, facts: Facts) -> str:
-    if server.fault:
-        return f"{server.name} is {server.fault.replace(', ', ' and ')}"
+    if server.is_out:
+        states = [
+            one.timed_state
+            for one in facts.faults
+            if one.server == server.name and one.takes_out
+        ]
+        return f"{server.name} is {' and '.join(states)}"
     if facts.leader:
         return f"{server.name} does not answer"
     # The asked server may itself be the one that is cut off.
@@ -449,10 +489,12 @@ def _emptied_names(facts: Facts) -> str:
 
 
 def _no_leader(facts: Facts) -> Finding:
-    if faults := ", ".join(_absence(one, facts) for one in facts.servers if one.fault):
-        title = f"{facts.asked} has no leader: {faults}"
-        if facts.own.fault:
-            title = f"{_absence(facts.own, facts)}, so it has no leader"
+    if facts.own.is_out:
+        title = f"{_absence(facts.own, facts)}, so it has no leader"
+        return Finding(check="no-leader", severity=CRITICAL, title=title)
+    # A wrong clock or a bad disk is no cause by itself, so neither is named here.
+    if causes := [one.title for one in facts.faults if one.takes_out or one.links]:
+        title = f"{facts.asked} has no leader: {', '.join(causes)}"
         return Finding(check="no-leader", severity=CRITICAL, title=title)
     if facts.spare_count >= 0:
         return Finding(

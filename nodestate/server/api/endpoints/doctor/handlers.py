@@ -145,7 +145,9 @@ def _facts(
 ) -> Facts:
     config, state = backend.config, backend.view.state()
     status, members = backend.leadership.status(), backend.admin.membership().members
-    servers = tuple(replace(one, fault=backend.fault_of(one.name)) for one in servers)
+    faults = backend.injected_faults()
+    out = {one.server for one in faults if one.takes_out}
+    servers = tuple(replace(one, is_out=one.name in out) for one in servers)
     # While the server replays its log, its state is outdated.
     is_current = backend.view.is_caught_up()
     is_exposed = (
@@ -172,6 +174,7 @@ def _facts(
         has_variables=is_current and is_permitted and bool(state.root_keys),
         is_permitted=is_permitted,
         is_local=backend.is_local,
+        faults=faults,
         scheme="https" if config.has_http_tls else "http",
         configured_addresses=tuple(one.http for one in config.servers if one.http),
     )

@@ -45,6 +45,7 @@ from nodestate.system.metrics import (
     MetricsSummary,
     ServerMetrics,
 )
+from nodestate.wire.doctor import states_of
 
 PEER_METRICS_S_MAX: Final = 1.0
 
@@ -119,12 +120,13 @@ async def list_server_metrics(call: HttpCall) -> Reply:
         found = await asyncio.gather(
             *(metrics_of(backend, member.server_id) for member in members)
         )
+        faults = backend.injected_faults()
         return [
             ServerMetrics(
                 name=member.server_id,
                 voter=member.is_voter,
                 metrics=metrics,
-                fault=backend.fault_of(member.server_id) or msgspec.UNSET,
+                fault=states_of(member.server_id, faults) or msgspec.UNSET,
             )
             for member, metrics in zip(members, found, strict=True)
         ]

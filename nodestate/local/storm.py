@@ -1,0 +1,159 @@
+"""`local storm`: injects faults that are drawn from a seed, one after another, and then heals.
+
+The storm draws *blows*. A blow is one fault, or the same fault on a majority if the majority would
+hide a single one. A storm never wipes: that takes a time of its own, and may be refused.
+"""
+
+import itertools
+import random  # noqa: TID251  always seeded
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from nodestate.clock import SystemClock
+from nodestate.local.breaking import inject
+from nodestate.local.cluster import LocalCluster
+from nodestate.local.ending import interrupted_at_end
+from nodestate.local.faults import (
+    FOLLOWER,
+    KINDS,
+    LEADER,
+    PARTITION,
+    SKEW_CLOCK,
+    SLOW_DISK,
+    SLOW_LINK,
+    WIPE,
+    ServerFault,
+    duration_text,
+)
+from nodestate.local.healing import heal, wait_for_agreement
+
+BLOW_S: Final = (3, 4, 5, 6)
+"""How long a blow may last. Each is longer than an election timeout, or it might go unnoticed."""
+CALM_S: Final = 2.0
+"""How long the cluster serves between two blows, so that the user's tool gets on."""
+DELAYS_S: Final = (0.1, 0.2, 0.5)
+SKEWS_S: Final = (60.0, -60.0)
+"""Small skews, because what expires under a clock that is ahead does not come back."""
+
+
+_DISAGREEMENT: Final = "the servers do not agree"
+
+
+class Blow(NamedTuple):
+    """Faults that begin together, and last `for_s`."""
+
+    faults: Sequence[ServerFault]
+    for_s: int
+
+
+def draw_blows(seed: int, server_count: int) -> Iterator[Blow]:
+    """Yield blows without end. Their servers are roles, so a seed gives the same blows each time.
+
+    No kind comes again before all others have come, so that a short storm has many kinds.
+    """
+    rng = random.Random(seed)  # noqa: S311  no secrets
+    kinds = [
+        name
+        for name, kind in KINDS.items()
+        if name != WIPE and server_count >= kind.servers_min
+    ]
+    while True:
+        for kind in rng.sample(kinds, len(kinds)):
+            yield Blow(_draw_faults(kind, rng, server_count), rng.choice(BLOW_S))
+
+
+def _draw_faults(kind: str, rng: random.Random, server_count: int) -> list[ServerFault]:
+    # Mostly the leader: the majority hides a follower's fault from the other servers' clients.
+    server = rng.choice((LEADER, LEADER, FOLLOWER)) if server_count > 1 else LEADER
+    majority = [LEADER, *itertools.repeat(FOLLOWER, server_count // 2)]
+    if kind == PARTITION:
+        # Never two followers, which exchange messages only in an election.
+        other = rng.choice(("", FOLLOWER if server == LEADER else LEADER))
+        return [ServerFault(kind, server, other, is_one_way=rng.choice((False, True)))]
+    if kind == SLOW_LINK:
+        return [ServerFault(kind, server, by_s=rng.choice(DELAYS_S))]
+    if kind in {SLOW_DISK, SKEW_CLOCK}:
+        by_s = rng.choice(DELAYS_S if kind == SLOW_DISK else SKEWS_S)
+        return [ServerFault(kind, one, by_s=by_s) for one in majority]
+    return [ServerFault(kind, server)]
+
+
+def command_words(fault: ServerFault, for_s: float) -> str:
+    """Return what follows `nodestate local` in the command that injects the fault."""
+    words = [fault.kind.replace("_", "-"), fault.server]
+    if fault.other:
+        words.append(fault.other)
+    if fault.is_one_way:
+        words.append("-one-way")
+    if fault.by_s:
+        words += ["-by", duration_text(fault.by_s)]
+    return " ".join([*words, "-for", duration_text(for_s)])
+
+
+def run_storm(
+    cluster: LocalCluster, seed: int, for_s: float, say: Callable[[str], None]
+) -> None:
+    """Play a storm until its time is over or the user interrupts it, and then heal the cluster.
+
+    `say` gets the commands, and comments in the syntax of a shell. Raises `ClusterError` unless all
+    servers agree in the end.
+    """
+    if cluster.faults():
+        heal_command = cluster.wording.command("heal")
+        raise cluster.refusal(
+            f"a storm needs a cluster without faults: run `{heal_command}`"
+        )
+    say(f"# a storm of {duration_text(for_s)}, with -seed {seed}")
+    with interrupted_at_end():
+        try:
+            with suppress(KeyboardInterrupt):
+                _play(cluster, seed, for_s, say)
+        finally:
+            say(cluster.wording.command("heal"))
+            heal(cluster)
+        agreed = wait_for_agreement(cluster, _DISAGREEMENT)
+    say(
+        f"# all servers agree: {agreed.leader} leads, and each has applied the log "
+        f"up to entry {agreed.applied_index}"
+    )
+
+
+def _play(
+    cluster: LocalCluster, seed: int, for_s: float, say: Callable[[str], None]
+) -> None:
+    now_s = SystemClock().monotonic_s
+    end_s = now_s() + for_s
+
+    def wait(seconds: float) -> bool:
+        """Wait, but not beyond the storm's end; say whether the storm goes on."""
+        time.sleep(max(0, min(seconds, end_s - now_s())))
+        return now_s() < end_s
+
+    def has_seen_writes() -> bool:
+        """Say whether the log has grown by more than the one entry that each new leader adds."""
+        now = wait_for_agreement(cluster, _DISAGREEMENT)
+        return now.applied_index - first.applied_index > now.term - first.term
+
+    heal(cluster)  # a server may have been removed, or be starting
+    first = wait_for_agreement(cluster, _DISAGREEMENT)
+    for blow in draw_blows(seed, len(cluster.servers)):
+        # Only a write meets a fault of a disk. Give the user's tool some more time for its first.
+        if blow.faults[0].traits.hits == "disk" and not has_seen_writes():
+            if not wait(CALM_S):
+                return
+            if not has_seen_writes():
+                words = command_words(blow.faults[0], blow.for_s)
+                say(f"# left out, because nothing writes: {words}")
+                continue
+        for wanted in blow.faults:
+            # Each fault has its own end, in case this process is killed.
+            fault = inject(cluster, wanted, blow.for_s)
+            command = cluster.wording.command(command_words(wanted, blow.for_s))
+            say(f"{command}  # {fault.server} is {fault.state}")
+        if not wait(blow.for_s):
+            return
+        heal(cluster)
+        if not wait(CALM_S):
+            return

@@ -1,0 +1,164 @@
+"""Tests what `local storm` draws, and how it plays and ends, without servers."""
+
+from itertools import islice
+from types import SimpleNamespace
+
+import pytest
+
+from nodestate.local import storm
+from nodestate.local.cluster import INSTALLED
+from nodestate.local.ending import ClusterError
+from nodestate.local.faults import KINDS, ServerFault, what_to_expect
+from nodestate.local.members import CaughtUp
+from nodestate.local.storm import Blow, draw_blows, run_storm
+
+KILL = Blow([ServerFault("kill", "leader")], 4)
+FILL = Blow([ServerFault("fill_disk", "follower")], 3)
+START = "# a storm of 10s, with -seed 7"
+KILLED = "nodestate local kill leader -for 4s  # leader is down"
+HEAL = "nodestate local heal"
+
+
+def blows(seed, server_count=3, count=90):
+    return list(islice(draw_blows(seed, server_count), count))
+
+
+def test_a_seed_draws_the_same_blows_and_every_kind_but_a_wipe_comes_early():
+    assert blows(7) == blows(7) != blows(8)
+    assert {one.faults[0].kind for one in blows(7, count=9)} == KINDS.keys() - {"wipe"}
+
+
+def test_a_lone_server_gets_no_fault_of_links_or_of_a_follower():
+    faults = [fault for blow in blows(1, 1) for fault in blow.faults]
+
+    assert {one.server for one in faults} == {"leader"}
+    assert {one.traits.hits for one in faults} == {"process", "disk", "clock"}
+
+
+@pytest.mark.parametrize("count", [3, 5])
+def test_no_blow_is_hidden_from_all_clients(count):
+    names = ["leader", "follower", *map(str, range(count - 2))]
+    drawn = blows(3, count)
+
+    for blow in drawn:
+        faults = blow.faults
+        if faults[1:]:  # each `follower` is another one
+            assert len(faults) == count // 2 + 1
+            faults = [
+                ServerFault(one.kind, name, by_s=one.by_s)
+                for one, name in zip(faults, names, strict=False)
+            ]
+        told = what_to_expect(faults[-1], faults, names, "leader")
+        assert "hides" not in told or "except from" in told, blow
+        assert faults[0].server != faults[0].other
+
+    partitions = [one.faults[0] for one in drawn if one.faults[0].kind == "partition"]
+    assert {one.is_one_way for one in partitions} == {False, True}
+    assert {bool(one.other) for one in partitions} == {False, True}
+
+
+@pytest.fixture
+def stage(monkeypatch):
+    """A storm's surroundings: `done` has what it did and when, and `said` what it printed."""
+    seen = SimpleNamespace(
+        now_s=0, done=[], said=[], faults=[], writes_from_s=0, term=1
+    )
+
+    def sleep(seconds):
+        seen.now_s += seconds
+
+    def inject(_, fault, for_s):
+        seen.done.append((seen.now_s, fault.kind, for_s))
+        seen.term += 1
+        return fault
+
+    def agreement(*_):
+        return CaughtUp("s1", seen.term, seen.term + (seen.now_s > seen.writes_from_s))
+
+    def play(*drawn):
+        monkeypatch.setattr(storm, "draw_blows", lambda *_: iter(drawn))
+        cluster = SimpleNamespace(
+            servers="abc",
+            wording=INSTALLED,
+            faults=lambda: seen.faults,
+            refusal=ClusterError,
+        )
+        run_storm(cluster, 7, 10, seen.said.append)
+
+    clock = SimpleNamespace(monotonic_s=lambda: seen.now_s)
+    monkeypatch.setattr(storm, "SystemClock", lambda: clock)
+    monkeypatch.setattr(storm, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(storm, "inject", inject)
+    monkeypatch.setattr(storm, "heal", lambda _: seen.done.append((seen.now_s, "heal")))
+    monkeypatch.setattr(storm, "wait_for_agreement", agreement)
+    seen.play = play
+    return seen
+
+
+def test_a_storm_plays_one_blow_after_another_and_heals_at_its_end(stage):
+    stage.play(KILL, FILL, KILL)
+
+    assert stage.done == [
+        (0, "heal"),
+        (0, "kill", 4),
+        (4, "heal"),
+        (6, "fill_disk", 3),
+        (9, "heal"),
+        (10, "heal"),
+    ]
+    assert stage.said == [
+        START,
+        KILLED,
+        "nodestate local fill-disk follower -for 3s  # follower is on a full disk",
+        HEAL,
+        "# all servers agree: s1 leads, and each has applied the log up to entry 4",
+    ]
+
+
+def test_the_end_of_a_storm_cuts_its_last_blow_short(stage):
+    stage.play(KILL._replace(for_s=60), KILL)
+
+    assert stage.done == [(0, "heal"), (0, "kill", 60), (10, "heal")]
+
+
+def test_a_fault_of_a_disk_is_left_out_if_only_elections_have_written(stage):
+    stage.writes_from_s = 99
+
+    stage.play(KILL, FILL, FILL, KILL)
+
+    left_out = "# left out, because nothing writes: fill-disk follower -for 3s"
+    assert stage.said[:-1] == [START, KILLED, left_out, HEAL]
+
+
+def test_a_fault_of_a_disk_waits_a_moment_for_the_tools_first_write(stage):
+    stage.writes_from_s = 1
+
+    stage.play(FILL)
+
+    assert stage.done[1] == (2, "fill_disk", 3)
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, ClusterError])
+def test_a_storm_heals_at_ctrl_c_and_after_an_error(stage, monkeypatch, error):
+    def fail(*_):
+        raise error
+
+    monkeypatch.setattr(storm, "inject", fail)
+
+    if error is ClusterError:
+        with pytest.raises(ClusterError):
+            stage.play(KILL)
+    else:
+        stage.play(KILL)
+
+    assert stage.done == [(0, "heal")] * 2
+    assert ("all servers agree" in stage.said[-1]) == (error is KeyboardInterrupt)
+
+
+def test_a_storm_leaves_a_cluster_with_faults_alone(stage):
+    stage.faults = [ServerFault("pause", "a")]
+
+    with pytest.raises(ClusterError, match=f"without faults: run `{HEAL}`"):
+        stage.play(KILL)
+
+    assert stage.done == stage.said == []
