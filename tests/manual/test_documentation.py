@@ -78,7 +78,7 @@ PLAYED_ELSEWHERE = (
 """tests/manual/test_readme.py plays the first three, tests/machines/test_production.py the fourth.
 
 tests/server/rpc/test_guides.py plays those of `jobs/`, tests/server/rpc/test_containers.py the next, and
-tests/server/web/test_broken_cluster.py the one after that.
+tests/server/web/test_broken_cluster.py the one after that, but for its storm (test_readme.py).
 tests/manual/test_docs_for_nodes.py and tests/manual/test_docs_for_inventory.py the last two.
 """
 

@@ -154,7 +154,23 @@ def test_the_commands_of_the_readme_work(programs, tmp_path):
         assert "started" in reader.play("nodestate local heal")
         until(lambda: reader.run("nodestate local status").returncode == 0)
 
+        # On a busy machine, the fault must not end before the status is asked for.
+        partition = reader.take("nodestate local partition").replace("10s", "1h")
+        cut_off = reader.run(partition).stdout.partition(",")[0]
+        assert f"\n{cut_off}, " in reader.play("nodestate local status", code=1)
+        reader.play("nodestate local heal")
+        storm = reader.run(reader.take("nodestate local storm").replace("30s", "3s"))
+        assert (storm.returncode, "all servers agree" in storm.stdout) == (0, True), (
+            storm
+        )
+
         reader.take("cd ")
+        reader.play("cat > patch.sh")
+        (finding,) = re.findall(r"```text\n… (.*)", text_of("README.md"))
+        report = reader.play("nodestate test", code=1)
+        assert finding in report
+        assert "of 2 writes; the command exited with an error in 1 run\n" in report
+
         reader.play("cat > machines.csv")
         reader.play("nodestate node register")
         assert "db1" in play("nodestate node probe")
@@ -166,11 +182,6 @@ def test_the_commands_of_the_readme_work(programs, tmp_path):
         }
         assert "db1" in reader.play("nodestate node outages")
 
-        reader.play("cat > patch.sh")
-        (finding,) = re.findall(r"```text\n… (.*)", text_of("README.md"))
-        report = reader.play("nodestate test", code=1)
-        assert finding in report
-        assert "of 2 writes; the command exited with an error in 1 run\n" in report
     assert reader.left == []
 
 
@@ -301,6 +312,23 @@ def _running_on(client, job):
     return [one.node_name for one in allocations if one.client_status == "running"]
 
 
+@pytest.mark.release
+def test_the_tool_of_the_guide_to_faults_loses_no_write_in_a_storm(programs, tmp_path):
+    """tests/server/web/test_broken_cluster.py plays the rest of the page."""
+    reader = Reader("docs/start/break-a-cluster.md", programs, tmp_path)
+    first = reader.left.index('cd "$(mktemp -d)"')
+    *commands, counting = reader.left[first:-2]
+    script = "\n".join([*commands, "wait $! && wc -l <acknowledged", counting])
+
+    with reader.up() as up:
+        reader.environment["NODESTATE_ADDR"] = up.addresses
+        ran = reader.run(script, 4 * DONE_S)
+
+    *_, acknowledged, lost = ran.stdout.splitlines()
+    assert "# all servers agree" in ran.stdout
+    assert (int(acknowledged) > 0, lost, ran.returncode) == (True, "0", 1), ran.stdout
+
+
 LOG_GUIDE = "docs/start/follow-a-write.md"
 LOG_GUIDE_WORDS_MAX = 900
 # On a busy machine too, the cut-off leader must still lead when the request arrives.
@@ -392,7 +420,7 @@ def test_the_commands_of_the_log_guide_print_what_it_shows(programs, tmp_path):
         ).stdout
         assert "outcome unknown" in said
         assert said.endswith(" 504\n")
-        isolated = said.split()[1]
+        isolated = said.split()[0]
         await_table(isolated)
         reader.play("nodestate local heal")
         await_table(isolated)
