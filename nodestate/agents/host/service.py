@@ -810,11 +810,14 @@ def _is_in_the_way(old: Assignment, new: Assignment, replaced: Sequence[str]) ->
     if exclusive_parts(old) & exclusive_parts(new):
         return True
     wait = new.waits_for
+    is_exclusive = old.is_exclusive or new.is_exclusive
     if wait is None or wait.alloc_id != old.id:
-        return old.id in replaced
+        # The servers may have forgotten `old`, with its purged job or node.
+        is_same = (old.namespace, old.name) == (new.namespace, new.name)
+        return old.id in replaced or (is_same and is_exclusive)
     # The servers limit the wait of exclusive work only because a lost allocation may never report
     # its end. This agent will see that end, so only `alloc start` (a limit of 0) frees the work.
-    return wait.limit != 0 and (old.is_exclusive or new.is_exclusive)
+    return wait.limit != 0 and is_exclusive
 
 
 def _refusal_in(failures: ExceptionGroup[Exception]) -> Exception:
