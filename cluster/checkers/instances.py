@@ -30,7 +30,7 @@ from nodestate.model.allocation import (
     total_cpu,
 )
 from nodestate.model.holds import SHUTDOWN, hold_of
-from nodestate.model.job import JobType, TaskGroup
+from nodestate.model.job import JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NodeStatus
 from nodestate.model.node_rule import OWNER_PREFIX
 from nodestate.model.start_first import META_KEY
@@ -114,6 +114,7 @@ class InstanceJudge:
         """The task processes whose data was on a sticky disk when a restore removed their
         allocation."""
         self._ordered: set[tuple[type, str]] = set()
+        self._last_counts: dict[JobKey, int] = {}
         """The kinds of request that operators have made, each with the name of its node or job."""
 
     def add(self, host: HostJudge) -> None:
@@ -130,6 +131,8 @@ class InstanceJudge:
 
     def see(self, state: State) -> None:
         self._state = state
+        for key, job in state.jobs.items():
+            self._last_counts[key] = job.task_groups[0].count
         known_ids = self._known_ids
         self._known_ids = set(state.allocations)
         live_ids = self._live_ids
@@ -529,9 +532,10 @@ class InstanceJudge:
                 continue
             if life.is_undone or any(map(self._is_over, lives)):
                 continue
-            # A job that only the garbage collector has removed was still wanted.
+            # A job that only the garbage collector has removed was still wanted, up to its count.
             is_collected = self._state.job(one.job_key) is None and (
                 (ops.StopJob, one.job_id) not in self._ordered
+                and one.index < self._last_counts[one.job_key]
             )
             may_reschedule = policy is not None and policy.attempts > 0
             if (

@@ -8,7 +8,7 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import RUNNING, Allocation, Standing, StopReason
+from nodestate.model.allocation import FAILED, RUNNING, Allocation, Standing, StopReason
 from nodestate.model.command import Command, MarkAllocations
 from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL
 from nodestate.model.event import AllocationChanged, DeploymentPlanned, Event
@@ -53,10 +53,10 @@ def check_entry(
         # Use health from before the entry: an in-place update resets it, but the tasks
         # run on.
         up_count = sum(
-            one.task_group == name
-            and (_serves(before, one) or (is_repair and one.job_version < job.version))
-            and _stays(after.allocations[one.id])
+            (_serves(before, one) and _stays(after.allocations[one.id]))
+            or (is_repair and _is_outdated(after.allocations[one.id], job))
             for one in before.allocations_of(key)
+            if one.task_group == name
         )
         if up_count < group.count - allowed:
             yield f"{job.id}.{name} is left with {up_count} of {group.count}, {allowed} may be down"
@@ -87,6 +87,15 @@ def _is_paced(job: Job, group: TaskGroup) -> bool:
 
 def _stays(allocation: Allocation) -> bool:
     return not (allocation.is_terminal or allocation.is_migrating)
+
+
+def _is_outdated(allocation: Allocation, job: Job) -> bool:
+    """Say whether an allocation of an older version has yet to be replaced; it may have failed."""
+    awaits_rescheduling = allocation.client_status == FAILED and not (
+        allocation.is_server_terminal or allocation.next_allocation
+    )
+    is_left = _stays(allocation) or awaits_rescheduling
+    return is_left and allocation.job_version < job.version
 
 
 def _has_failing_checks(allocation: Allocation) -> bool:
