@@ -369,3 +369,7 @@ async def test_operator_api_refuses_an_oversized_body_without_sending_it(
     ran = await run("operator api -X PUT /v1/var/x", typed="12345")
 
     assert (ran.code, scripted.asked) == (1, [])
+
+
+async def test_agent_info_pads_no_key_so_that_scripts_find_the_leader(site):
+    assert "\n  leader = true\n" in (await typing(site, "agent-info")).out

@@ -2,7 +2,6 @@
 
 from nodestate.cli.flags import one_of, switch
 from nodestate.cli.session import Session, as_json, command
-from nodestate.cli.terminal import pairs
 from nodestate.client import Client
 
 
@@ -16,10 +15,8 @@ async def _info(session: Session, client: Client) -> None:
         return
     for name, figures in sorted(read.value.get("stats", {}).items()):
         session.console.output(name)
-        for line in pairs(
-            (key, str(figures[key])) for key in sorted(figures)
-        ).splitlines():
-            session.console.output(f"  {line}")
+        for key in sorted(figures):
+            session.console.output(f"  {key} = {figures[key]}")
 
 
 @command(
