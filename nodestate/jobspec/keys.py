@@ -192,8 +192,12 @@ def _unknown(place: str, written: str, value: Any, known: Keys) -> _Unused:
 
 def _why_needed(name: str, value: Any) -> str:
     """Return the fault of an ignored key whose value restricts a volume; else `""`."""
-    if name == "MountOptions" or (name == "AccessMode" and value not in _PLAIN_ACCESS):
-        return "is not supported: a host volume can only be read_only"
+    if name == "MountOptions":
+        return "is not supported: nodestate mounts a host volume as it is; remove mount_options"
+    if name == "AccessMode" and value == "single-node-single-writer":
+        return "is not supported: nodestate does not limit a host volume's writers; remove access_mode"
+    if name == "AccessMode" and value not in _PLAIN_ACCESS:
+        return "is not supported: remove access_mode, and set read_only for a volume that is only read"
     return ""
 
 

@@ -162,8 +162,13 @@ def _unmet_demands(job: Job) -> Iterator[str]:
 
 def _group_faults(job: Job) -> Iterator[str]:
     for group in job.task_groups:
-        if job.type.is_daemon and group.update and group.update.canary:
-            yield f'Group "{group.name}": a system job can have no canary'
+        # With `auto_promote`, nobody expects the rollout to stop at the canaries.
+        update = group.update
+        if job.type.is_daemon and update and update.canary and not update.auto_promote:
+            yield (
+                f'Group "{group.name}": a system job can have no canary:'
+                " remove canary, and pace the rollout with max_parallel"
+            )
         if group.max_run_duration and not job.type.runs_to_completion:
             yield f'Group "{group.name}": only a batch job can have a max_run_duration'
         if (group.max_run_duration or 0) < 0:
@@ -175,6 +180,8 @@ def _group_warnings(job: Job) -> Iterator[str]:
     for group in job.task_groups:
         if found := list(_warnings_of_group(group)):
             yield f'Group "{group.name}" has warnings: {fault_list(found).rstrip()}'
+        if job.type.is_daemon and group.update and group.update.canary:
+            yield f'Group "{group.name}": canary is ignored in a system job'
     updates = (group.update for group in job.task_groups)
     if {one.auto_promote for one in updates if one and one.canary} == {True, False}:
         yield NO_AUTO_PROMOTION

@@ -260,7 +260,8 @@ def rule(attribute, operator, value):
         ({"Lifecycle": {"Sidecar": True}}, {}, "needs a hook"),
         ({"KillTimeout": 300}, {}, "without a unit"),
         ({}, {"Volumes": {"v": VOLUME | {"AccessMode": "single-node-reader-only"}}}, "read_only"),
-        ({}, {"Volumes": {"v": VOLUME | {"MountOptions": {"MountFlags": ["ro"]}}}}, "read_only"),
+        ({}, {"Volumes": {"v": VOLUME | {"MountOptions": {"MountFlags": ["ro"]}}}}, "remove mount_options"),
+        ({}, {"Volumes": {"v": VOLUME | {"AccessMode": "single-node-single-writer"}}}, "writers; remove access_mode"),
     ],
 )  # fmt: skip
 async def test_a_job_that_would_not_run_as_written_is_refused(api, task, group, fault):
@@ -277,4 +278,17 @@ async def test_a_job_that_would_not_run_as_written_is_refused(api, task, group, 
 async def test_a_system_job_with_canaries_is_refused(api):
     job = job_body("web", Type="system", TaskGroups=groups(Update={"Canary": 1}))
 
-    assert "no canary" in (await api.put("/v1/jobs", {"Job": job})).text
+    assert "remove canary" in (await api.put("/v1/jobs", {"Job": job})).text
+
+
+@pytest.mark.parametrize("is_on_job", [True, False])
+async def test_a_system_job_whose_canaries_promote_themselves_runs_with_a_warning(
+    api, is_on_job
+):
+    update = {"Update": {"Canary": 1, "AutoPromote": True}}
+    of_job, of_group = (update, {}) if is_on_job else ({}, update)
+    job = job_body("web", Type="system", TaskGroups=groups(**of_group), **of_job)
+
+    answer = await api.put("/v1/jobs", {"Job": job})
+
+    assert "canary is ignored in a system job" in answer.json["Warnings"]
