@@ -1,11 +1,12 @@
 """The parts of a request that may be dropped; `request_check` refuses every other unknown part.
 
-Beside the rows of this table, two kinds of parts may be dropped, unless they resemble a part that
+Beside the rows of this table, these kinds of parts may be dropped, unless they resemble a part that
 the route takes:
 
 - An empty value, because Go sends every field, also those of later versions: a key with `null`,
   `false`, `0`, `""`, `[]` or `{}`, and a parameter with `false`.
-- A parameter of a read, such as `_=123`, since tools send those to Nomad.
+- A parameter of a read, since tools send those to Nomad; and one without a letter, such as `_=123`.
+- A part that only repeats the id or the name in the path.
 
 A row must never drop a part that narrows a write or makes it conditional. For example, `prefix` is
 not dropped from every write: `/v1/nodes/give-up?prefix=ab` would give up all nodes.
@@ -65,6 +66,11 @@ FROM_SETTINGS: Final = frozenset(
 OF_ANY_ROUTE: Final = frozenset({"idempotency_token"})
 OF_READS: Final = frozenset({"index", "prefix", "per_page", "next_token", "reverse"})
 """Go's `QueryOptions`, but for `filter`: a list that is whole must not pass for a filtered one."""
+OF_FILE_READS: Final = frozenset(
+    {"path", "task", "type", "origin", "offset", "limit", "follow"}
+)
+"""Go's package leaves these in the `QueryOptions` of a read of logs or files, which a program may
+use again. They are dropped only beside `origin`, which nobody types to narrow a list."""
 _OF_ALLOCATIONS: Final = frozenset({"resources", "task_states"})
 OF_ROUTE: Final[Mapping[str, frozenset[str]]] = {
     # Go's package sends these writes with the options of a read.
@@ -87,6 +93,8 @@ OF_ROUTE: Final[Mapping[str, frozenset[str]]] = {
     "job.deregister": frozenset({"global"}),
     "keyring.remove": frozenset({"force"}),
     "keyring.rotate": frozenset({"publish_time"}),
+    # Nomad's web page picks a job's variables from the whole list itself.
+    "variables.list": frozenset({"path"}),
     # `nomad service info` sends the filter for the instances with its search for the name too.
     "services.list": frozenset({"filter"}),
 }

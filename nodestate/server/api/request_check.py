@@ -9,8 +9,7 @@ of a parameter or a key, and no value but that of a flag.
 """
 
 import re
-from collections.abc import Awaitable, Collection, Iterable
-from difflib import get_close_matches
+from collections.abc import Awaitable, Collection
 from functools import cache
 from types import NoneType
 from typing import Any, Final, get_args
@@ -35,17 +34,17 @@ from nodestate.server.api.call import HttpCall, no_effect
 from nodestate.server.api.replies import Reply
 from nodestate.server.api.request import pair_of, parse_body, read_body
 from nodestate.server.api.route import BOOLEAN, FILE, Parameter, Route
+from nodestate.server.api.spelling import misspelt, mistyped
 from nodestate.server.calls.options import NO_SUCH_REGION
 from nodestate.wire.nodes import NodeStub
 
-MISSPELT: Final = 0.75
-"""The similarity, from 0 to 1, from which a name counts as a misspelling: `Nmae` for `Name`."""
 UNEXPECTED_BODY_BYTES_MAX: Final = 4096
 """How much of a body is read on a route that takes none. Clients send `{}` or `null` for no body."""
 NO_BODY: Final = "this request takes no body"
 
 _NARROWING: Final = ("filter", "at", "at_index", "diff_tag")
 """Parameters that even a read may not drop, since the answer would pass for what they ask for."""
+_LETTER: Final = re.compile(r"[^\W\d_]")
 _WORD_BREAKS: Final = re.compile("[-_]")
 
 
@@ -75,19 +74,17 @@ def with_check(route: Route) -> Route:
     return replace(route, handler=handler)
 
 
-def _misspelt(name: str, names: Iterable[str]) -> str:
-    """Return the one of `names` of which `name` is a misspelling, or ""."""
-    by_lower = {one.lower(): one for one in names}
-    lower = name[:KEY_CHARACTERS_MAX].lower()
-    similar = get_close_matches(lower, by_lower, n=1, cutoff=MISSPELT)
-    return by_lower[similar[0]] if similar else ""
-
-
 def _expected(name: str, names: Collection[str]) -> str:
     """Return what was likely meant by an unknown name, or else all `names`."""
     lower = name[:KEY_CHARACTERS_MAX].lower()
     overlapping = [one for one in names if one.lower() in lower or lower in one.lower()]
-    return _misspelt(name, names) or " or ".join(overlapping or names)
+    return misspelt(name, names) or " or ".join(overlapping or names)
+
+
+def _repeats_path(call: HttpCall, name: str, value: object) -> bool:
+    """Say whether a parameter or key, such as `NodeID`, only names the record of the path again."""
+    is_naming = name.lower().endswith(("id", "name", "path"))
+    return is_naming and bool(value) and value == call.id_text
 
 
 # Parameters
@@ -119,10 +116,15 @@ class _ParameterCheck:
             elif name in _NARROWING and not value:
                 continue
             elif name not in droppable.FROM_SETTINGS:
-                if name not in self._droppable:
-                    self._check_unknown(name, value)
+                if not self._is_droppable(name, call.query):
+                    self._check_unknown(call, name, value)
                 if parse_bool(value) is not False:
                     call.warn(no_effect("parameter", name))
+
+    def _is_droppable(self, name: str, query: Collection[str]) -> bool:
+        is_left_over = name in droppable.OF_FILE_READS and "origin" in query
+        # A name without a letter, such as `_`, is no misspelt word.
+        return name in self._droppable or is_left_over or not _LETTER.search(name)
 
     def _check_pairs(self, call: HttpCall) -> None:
         """Refuse the pairs that `parse_query` has left out, unless they only repeat another."""
@@ -142,21 +144,23 @@ class _ParameterCheck:
                     f"parameter {excerpt(name)} is repeated with different values"
                 )
 
-    def _check_unknown(self, name: str, value: str) -> None:
+    def _check_unknown(self, call: HttpCall, name: str, value: str) -> None:
         """Refuse a parameter that is neither declared nor in the table, unless it is harmless."""
         route, shown = self._route, excerpt(name)
         unknown = f"unknown parameter {shown}"
-        meant = _misspelt(name, (*self._declared, *_NARROWING))
+        meant = mistyped(name, (*self._declared, *_NARROWING))
         if meant in self._declared:
             raise RequestError(f'{unknown}: did you mean "{meant}"?')
         if meant:
             raise RequestError(f'{unknown}: this request takes no "{meant}"')
+        if _repeats_path(call, name, value):
+            return
         if route.is_write:
             if value.lower() == "false":  # but not `0`, which may be an index
                 return
             body = route.operation.body
             keys = () if body in {None, FILE} else _names_of(body)
-            if meant := _misspelt(_WORD_BREAKS.sub("", name), keys):
+            if meant := misspelt(_WORD_BREAKS.sub("", name), keys):
                 raise RequestError(f'{unknown}: send "{meant}" in the body')
             expected = _expected(name, self._declared) or "none"
             raise RequestError(f"{unknown}: expected {expected}")
@@ -344,7 +348,7 @@ class _KeyCheck:
         known = keys_of(kind)
         given = set(map(str.lower, sent))
         missing = [key.name for lower, key in known.items() if lower not in given]
-        meant = _misspelt(name, missing)
+        meant = misspelt(name, missing)
         # Without its decisive key, a body has another meaning: a drain is cancelled, for example.
         # So any unknown key may be meant as that key, even with an empty value.
         decisive = getattr(kind, "decisive_key", "")
@@ -354,7 +358,9 @@ class _KeyCheck:
             # A parameter counts even if it is empty: `"cas": 0` is a condition.
             if self._takes_parameter(name.lower()):
                 meant = f"the parameter {name.lower()}"
-            elif sent[name]:
+            elif sent[name] and (
+                where or not _repeats_path(self._call, name, sent[name])
+            ):
                 names = [key.name for key in known.values()]
                 meant = _expected(name, names) or "no body"
         if meant:

@@ -620,3 +620,41 @@ async def test_a_400_keeps_its_warnings(api):
     status, (warning,) = await warnings_of(api, "PUT", "/v1/nodes", body)
 
     assert (status, "Node.Datacentre" in warning) == (400, True)
+
+
+RULES = 'node { policy = "read" }'
+LOG_OPTIONS = "follow=false&offset=0&origin=start&task=t&type=stdout"
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "status"),
+    [
+        ("GET", "/v1/vars?path=nomad/jobs", None, 200),
+        ("PUT", "/v1/var/a", {"Path": "a", "ID": "a", **ITEMS}, 200),
+        ("PUT", "/v1/var/a", {"ID": "b", **ITEMS}, 400),
+        ("PUT", "/v1/var/a", {"Namespce": "a", **ITEMS}, 400),
+        ("POST", "/v1/acl/policy/p", {"Name": "p", "ID": "p", "Rules": RULES}, 200),
+        ("POST", f"/v1/node/{NODE_ID}/evaluate", {"NodeID": NODE_ID}, 200),
+        ("POST", f"/v1/node/{NODE_ID}/evaluate?node_id={NODE_ID}", None, 200),
+        ("POST", f"/v1/node/{NODE_ID}/purge", {"NodeID": NODE_ID}, 200),
+        ("POST", f"/v1/node/{NODE_ID}/purge", {"NodeID": "other"}, 400),
+        ("DELETE", "/v1/var/a?17=17", None, 204),
+        ("POST", f"/v1/node/{NODE_ID}/evaluate?_=1799427753", None, 200),
+        ("DELETE", "/v1/var/true?dry_run=true", None, 400),
+        ("DELETE", "/v1/var/a?namespce=a", None, 400),
+        ("GET", f"/v1/jobs?{LOG_OPTIONS}", None, 200),
+        ("GET", f"/v1/evaluations?{LOG_OPTIONS}", None, 200),
+        ("GET", "/v1/jobs?type=batch", None, 400),
+        ("GET", "/v1/nodes?wait_index=1", None, 200),
+        ("GET", "/v1/nodes?source=mail", None, 200),
+        ("GET", "/v1/nodes?resource=true", None, 400),
+        ("GET", "/v1/nodes?fitler=a", None, 400),
+    ],
+)
+async def test_only_a_part_that_may_mean_something_else_is_a_reason_to_refuse(
+    guarded_by_manager, method, path, body, status
+):
+    api, headers = guarded_by_manager
+    await api.ask("PUT", "/v1/nodes", {"Node": {"ID": NODE_ID, **EXTERNAL}}, headers)
+
+    assert (await api.ask(method, path, body, headers)).status == status
