@@ -4,6 +4,7 @@ from collections.abc import AsyncGenerator
 from typing import Any, Final, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from nodestate.client.connections import Stream
 from nodestate.client.decoding import decode_answer
@@ -13,11 +14,13 @@ from nodestate.client.reads import nonempty_strings
 from nodestate.client.transport import PAUSE_S_MIN, Part, Transport
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.wire.events import EventsStreamed, GapShown
+from nodestate.wire.positions import Position, parse_position, position_after
 
 SILENCE_S_MAX: Final = 35.0
 """Servers send a heartbeat every 25 seconds; Nomad sends one every 30."""
 LINE_BYTES_MAX: Final = 256 << 20
 _STREAM: Final = path_of("event", "stream")
+_HEAD: Final = Request(method="HEAD", path=_STREAM, repeat=Repeat.HARMLESS)
 
 
 class Events(Part):
@@ -25,19 +28,33 @@ class Events(Part):
 
     async def last_index(self) -> int:
         """Return the current log index; all future events have a higher one."""
-        request = Request(method="HEAD", path=_STREAM, repeat=Repeat.HARMLESS)
-        return (await self._calls.send(request)).index()
+        return (await self._calls.send(_HEAD)).index()
+
+    async def position(self) -> str:
+        """Return the present position; a stream `after` it has all future events."""
+        return (await self._calls.send(_HEAD)).position
 
     def stream(
-        self, *topics: str, index: int = 0, namespace: str = "", details: bool = False
+        self,
+        *topics: str,
+        after: str = "",
+        index: int = 0,
+        namespace: str = "",
+        details: bool = False,
     ) -> EventStream:
-        """Yield events from the log index `index` on; 0 starts at the oldest event still kept.
+        """Yield the events `after` a read's or an entry's `position`; else all that are kept.
 
-        A topic is `Node` or `Node:<key>`; no topic means all. `details` adds time, caller and
-        reason to each entry, and the previous state to node events.
+        A topic is `Node` or `Node:<key>`; no topic means all. A position can be stored: in another
+        cluster it gives a gap. A bare log `index` to start at does not. `details` adds time, caller
+        and reason to each entry, and the previous state to node events.
         """
+        if not isinstance(after, str):
+            raise TypeError(f"after={after!r}: expected the text of a `position`")
+        if after and index:
+            raise ValueError("give `after` or `index`, not both")
+        start = parse_position(after) if after else Position(index, "")
         return EventStream(
-            self._calls, topics, index=index, namespace=namespace, details=details
+            self._calls, topics, start=start, namespace=namespace, details=details
         )
 
 
@@ -54,14 +71,14 @@ class EventStream:
         calls: Transport,
         topics: tuple[str, ...],
         *,
-        index: int,
+        start: Position,
         namespace: str,
         details: bool = False,
     ) -> None:
         parameters: dict[str, Any] = {"topic": topics}
         parameters |= nonempty_strings(namespace=namespace, details=details)
         self._calls = calls
-        self._cursor = _Cursor(calls, parameters, index)
+        self._cursor = _Cursor(calls, parameters, start)
         self._following: AsyncGenerator[EventsStreamed] | None = None
 
     @property
@@ -99,13 +116,12 @@ class _Cursor:
     """
 
     def __init__(
-        self, calls: Transport, parameters: dict[str, Any], index: int
+        self, calls: Transport, parameters: dict[str, Any], start: Position
     ) -> None:
-        self.next_index = index
+        self.next_index, self._cluster_id = start
         self._calls = calls
         self._parameters = parameters
         self._gap_count = 0
-        self._cluster_id = ""
 
     async def follow(self) -> AsyncGenerator[EventsStreamed]:
         """Yield entries for ever, connecting again whenever a connection ends.
@@ -119,7 +135,8 @@ class _Cursor:
                 async for happened in self._read_one_server():
                     has_begun = True
                     if happened is not None:
-                        yield happened
+                        position = position_after(happened.index, self._cluster_id)
+                        yield replace(happened, position=position)
             except ServerLeftError:
                 continue
             except UnreachableError:

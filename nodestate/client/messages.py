@@ -12,6 +12,7 @@ import msgspec
 from nodestate.client.decoding import decode_answer
 from nodestate.errors import ResponseError
 from nodestate.wire.nodes import CLUSTER_HEADER
+from nodestate.wire.positions import POSITION_HEADER, position_after
 
 REQUEST_TIMEOUT_S: Final = 10.0
 """A request's timeout, without any blocking wait; longer than a server's timeout for a write."""
@@ -70,6 +71,12 @@ class Reply(msgspec.Struct, frozen=True):
     @property
     def cluster_id(self) -> str:
         return self.headers.get(CLUSTER_HEADER, "")
+
+    @property
+    def position(self) -> str:
+        """Return the position of a read. Nomad sends none, and its index has to do."""
+        sent = self.headers.get(POSITION_HEADER)
+        return sent or position_after(self.index(), self.cluster_id)
 
     def index(self) -> int:
         return int(self.headers.get("X-Nomad-Index", "0"))

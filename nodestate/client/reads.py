@@ -97,7 +97,8 @@ class Read[T](msgspec.Struct, frozen=True, kw_only=True):
     For a read of the past, `at_index` is the index whose state is shown. `warnings` has all
     of this answer's warnings, even those that `on_warning` was given before. For a list that
     takes `since`, such as `agents.allocations`, `cursor` is the next `since`, and
-    `is_partial` says that the value has only the changes.
+    `is_partial` says that the value has only the changes. `position` is the `after` of an event
+    stream with all later changes.
     """
 
     value: T
@@ -111,6 +112,7 @@ class Read[T](msgspec.Struct, frozen=True, kw_only=True):
     cursor: str = ""
     is_partial: bool = False
     cluster_id: str = ""
+    position: str = ""
 
 
 type Ask[T] = Callable[[Query], Awaitable[Read[T]]]

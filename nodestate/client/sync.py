@@ -676,6 +676,7 @@ class SyncEvents(_SyncPart):
     """The event stream of a cluster."""
 
     last_index = _blocking(Events.last_index)
+    position = _blocking(Events.position)
     stream = _iterating(Events.stream)
 
 

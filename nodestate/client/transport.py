@@ -45,6 +45,7 @@ from nodestate.model.encoding import encode_json
 from nodestate.system.portable import REFUSAL_S_MAX
 from nodestate.wire.history import AT_INDEX_HEADER
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
+from nodestate.wire.positions import position_after
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
 NO_PAST: Final = "this server cannot read the past: it answered with the present"
@@ -451,6 +452,9 @@ class Transport:
                 cursor=reply.headers.get(CURSOR_HEADER, ""),
                 is_partial=PARTIAL_HEADER in reply.headers,
                 cluster_id=reply.cluster_id,
+                position=reply.position
+                if at_index is None
+                else position_after(int(at_index), reply.cluster_id),
             )
 
         return self._reading(partial(ask_until_changed, ask, self.clock), query)

@@ -17,6 +17,8 @@ IN_JSON: Final = re.compile(
 )
 _IN_HEADER: Final = re.compile(rb"(?im)^(x-no(?:mad|destate)-\S*index: )([1-9]\d*)")
 _IN_QUERY: Final = re.compile(rb"([?&](?:cas|index|\w+_index)=)(\d+)")
+_POSITION: Final = re.compile(rb'(?im)(^x-nodestate-position: |^{"Position":")(\d+)@')
+_AFTER: Final = re.compile(rb"([?&]after=)(\d+)(?:@|%40)(other-)?")
 _REAL_ID: Final = re.compile(rb"(?im)^x-nodestate-cluster: (?!other-)")
 _OTHER_ID: Final = re.compile(rb"(?im)^(x-nodestate-(?:index-)?cluster: )other-")
 
@@ -29,6 +31,8 @@ def real_request(head: bytes, body: bytearray) -> bytes:
     answer is plain text that the proxy can rewrite.
     """
     head = _OTHER_ID.sub(rb"\1", _IN_QUERY.sub(_lowered, head))
+    # To the server, a position from before the fault must look like another cluster's.
+    head = _AFTER.sub(lambda x: _lowered(x) + (b"@" if x[3] else b"@other-"), head)
     head = re.sub(rb"(?im)^(accept-encoding|connection):.*\n", b"", head)
     sent = IN_JSON.sub(lambda found: _lowered(found).ljust(len(found[0])), body)
     return head.replace(b" HTTP/1.1\r", b" HTTP/1.0\r", 1) + sent
@@ -41,12 +45,18 @@ def shifted_head(head: bytes, request: bytes) -> bytes:
     raised indexes make the body longer.
     """
     # A client that names the real cluster in its request would refuse another cluster's answer.
-    if not _REAL_ID.search(request):
-        head = _REAL_ID.sub(rb"\g<0>other-", head)
-    return _IN_HEADER.sub(raised, re.sub(rb"(?im)^content-length:.*\n", b"", head))
+    prefix = b"" if _REAL_ID.search(request) else b"other-"
+    head = _REAL_ID.sub(rb"\g<0>" + prefix, head)
+    head = _POSITION.sub(lambda found: _raised(found) + b"@" + prefix, head)
+    return _IN_HEADER.sub(_raised, re.sub(rb"(?im)^content-length:.*\n", b"", head))
 
 
-def raised(found: re.Match[bytes]) -> bytes:
+def shifted_body(piece: bytes) -> bytes:
+    piece = _POSITION.sub(lambda found: _raised(found) + b"@other-", piece)
+    return IN_JSON.sub(_raised, piece)
+
+
+def _raised(found: re.Match[bytes]) -> bytes:
     """Return the text of a regex match of a name and an index, with `SHIFT` added to the index."""
     return b"%b%d" % (found[1], int(found[2]) + SHIFT)
 

@@ -17,7 +17,7 @@ from typing import ClassVar, Final, override
 from urllib.parse import parse_qsl
 
 from nodestate.config.settings import split_address
-from nodestate.testing.indexes import IN_JSON, raised, real_request, shifted_head
+from nodestate.testing.indexes import IN_JSON, real_request, shifted_body, shifted_head
 from nodestate.wire.nodes import PROBE_HEADER
 
 PIECE_BYTES: Final = 64 << 10
@@ -447,7 +447,7 @@ class Passage:
                 while shifts and piece[-1] not in b",]}\n" and not answers.at_eof():
                     piece += await answers.read(PIECE_BYTES)  # the rest of an index
                 is_shifted = shifts and self._proxy.shifts_indexes
-                self.send(IN_JSON.sub(raised, piece) if is_shifted else piece)
+                self.send(shifted_body(piece) if is_shifted else piece)
                 await self.client.drain()
                 # The fault has ended, so the indexes have fallen. Close the stream, as a real
                 # change of cluster would: tools check the cluster when they reconnect.

@@ -56,7 +56,8 @@ class GapShown(Record, frozen=True, kw_only=True):
 class EventsStreamed(Record, frozen=True, kw_only=True):
     """A line of the event stream: events, a gap, or the error that ends the stream.
 
-    Every subscribed event up to `index` has been sent, or lies in the gap.
+    Every subscribed event up to `index` has been sent, or lies in the gap. `position` is the
+    value of `after` that resumes behind this line; a server sends it only if `after` was given.
     """
 
     index: Annotated[int, MAY_BE_ABSENT] = 0
@@ -64,3 +65,4 @@ class EventsStreamed(Record, frozen=True, kw_only=True):
     gap: Annotated[GapShown | None, MAY_BE_ABSENT] = None
     error: Annotated[str, MAY_BE_ABSENT] = ""
     details: Annotated[EntryDetails | None, MAY_BE_ABSENT] = None
+    position: Annotated[str, MAY_BE_ABSENT] = ""

@@ -55,6 +55,49 @@ def test_watches_and_streams_continue_in_a_new_cluster_whatever_its_index(
     assert caplog.messages == []
 
 
+@pytest.mark.parametrize("node_count", [0, 6])
+@pytest.mark.parametrize("source", ["read", "entry", "present"])
+def test_a_stored_position_resumes_in_its_cluster_and_gives_a_gap_in_another(
+    source, node_count
+):
+    def first_after(position):
+        with SyncClient(cluster.url) as tool:
+            stream = tool.events.stream("Node", after=position)
+            entry = next(stream)
+            tool.run(stream._values.close())
+        return entry
+
+    with simulated_cluster(1) as cluster:
+        cluster.add_node(Name="old0")
+        position = {
+            "read": lambda: cluster.client.nodes.list.answer().position,
+            "entry": lambda: first_after("").position,
+            "present": cluster.client.events.position,
+        }[source]()
+        cluster.add_node(Name="old1")
+        assert first_after(position).events[0].record(dict)["Name"] == "old1"
+
+        replace_cluster(cluster, node_count)
+        gap = first_after(position)
+        cluster.add_node(Name="later")
+
+        assert gap.gap
+        assert first_after(gap.position).events[0].record(dict)["Name"] == "later"
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"after": 5}, TypeError),
+        ({"after": "5"}, ValueError),
+        ({"after": "5@a", "index": 6}, ValueError),
+    ],
+)
+def test_a_stream_refuses_what_is_no_position_before_it_asks(options, error):
+    with SyncClient("127.0.0.1:1") as tool, pytest.raises(error, match="after"):
+        tool.events.stream("Node", **options)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_client_that_stays_with_its_cluster_refuses_a_new_one(kind):

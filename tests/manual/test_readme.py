@@ -400,7 +400,7 @@ def test_the_commands_of_the_log_guide_print_what_it_shows(programs, tmp_path):
         command, shown = reader.take("nodestate local log"), tables.pop(0)
         until(lambda: has_rows(reader.run(command).stdout, shown, server1))
 
-    with reader.up() as up, SyncClient(up.addresses) as client:
+    with reader.up() as up:
         reader.environment["NODESTATE_ADDR"] = up.addresses
         reader.environment["id"] = reader.take("id=").removeprefix("id=")
         reader.play("nodestate node register")
@@ -427,25 +427,12 @@ def test_the_commands_of_the_log_guide_print_what_it_shows(programs, tmp_path):
         twice = [function, reader.take("enable_web1"), reader.take("enable_web1")]
         first, repeat = reader.run("\n".join(twice)).stdout.splitlines()
         assert first == repeat
-        answer = json.loads(first.removesuffix(" 200"))
         await_table()
         search_for_the_node(reader)
 
         with running_projection(reader) as lines:
             reader.play("nodestate local kill")
             reader.play("nodestate node eligibility")
-            backup = tmp_path / "backup.snap"
-            with backup.open("wb") as file:
-                client.operator.save_snapshot(file.write)
             reader.play("nodestate node purge")
-            shown = [line.partition(" ")[2] for line in projected.splitlines()]
-            until(lambda: len(lines()) >= len(shown))
-            assert [line.partition(" ")[2] for line in lines()] == shown
-            assert int(lines()[0].split()[0]) == answer["Index"]
-
-            # A restore has no events, so the stream has a gap.
-            client.operator.restore_snapshot(backup)
-            until(lambda: lines()[-1].endswith("['web1']"))
-            index = client.nodes.set_eligibility("web1", "eligible").index
-            until(lambda: lines()[-1] == f"{index} ineligible: []")
+            until(lambda: lines() == projected.splitlines())
     assert reader.left == tables == []

@@ -242,6 +242,20 @@ async def test_the_new_index_fault_lowers_the_raised_indexes_in_a_clients_reques
     assert json.loads(server.body) == {"ModifyIndex": 8}
 
 
+async def test_the_new_index_fault_makes_positions_those_of_the_other_cluster(wire):
+    with wire.faults.new_index():
+        client = await wire.read(
+            "/a", b'{"Position":"3@c"}', "X-Nodestate-Position: 9@c"
+        )
+        _, later = await wire.ask("/a?after=1000007@other-c", b"{}")
+        _, earlier = await wire.ask("/a?after=7%40c", b"{}")
+
+    assert b"X-Nodestate-Position: 1000009@other-c\r" in client.head
+    assert client.body == b'{"Position":"1000003@other-c"}'
+    assert later.head.startswith(b"PUT /a?after=7@c ")
+    assert earlier.head.startswith(b"PUT /a?after=7@other-c ")
+
+
 @pytest.mark.parametrize("name", ["c", "other-c"])
 async def test_the_new_index_fault_answers_with_the_cluster_id_that_the_client_demands(
     wire, name

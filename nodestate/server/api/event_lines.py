@@ -25,8 +25,9 @@ from nodestate.model.event import (
     NodePurged,
 )
 from nodestate.model.node import Availability
-from nodestate.model.text import LONG_SHOWN_MAX, Timestamp
+from nodestate.model.text import LONG_SHOWN_MAX, Timestamp, excerpt
 from nodestate.server.api.shapes import encode
+from nodestate.server.api.spelling import mistyped
 from nodestate.server.api.view import Topic, View
 from nodestate.server.api.views import VIEWS
 from nodestate.server.calls.options import ALL_NAMESPACES
@@ -201,7 +202,8 @@ def select(
     """Return the selection for `topics`, each written as `Topic`, `Topic:*` or `Topic:key`.
 
     An empty `topics` selects everything. As in Nomad, an unknown topic is not an error, because
-    clients ask for topics of other versions.
+    clients ask for topics of other versions. But one that resembles a known topic is refused, or
+    its reader would wait for ever.
     """
     found: dict[str, Keys] = {}
     for text in topics or (ALL_TOPICS,):
@@ -217,8 +219,20 @@ def _parse_topic(text: str) -> tuple[str, Keys]:
             "Invalid topic query: error parsing topics: "
             f"Invalid key value pair for topic, topic: {text[:LONG_SHOWN_MAX]}"
         )
+    if meant := _misspelt_topic(topic):
+        raise RequestError(f'unknown topic {excerpt(topic)}: did you mean "{meant}"?')
     is_all = not keys or keys[0] in {"", ALL_KEYS}
     return topic, None if is_all else frozenset(keys)
+
+
+def _misspelt_topic(name: str) -> str:
+    """Return the known topic that `name` misspells or abbreviates, as `Allocs` does; or ""."""
+    known = sorted((topic.name for _, topic in streamed()), key=len)
+    if name in known:
+        return ""
+    stem = name.lower().removesuffix("s")
+    longer = [one for one in known if len(stem) >= 3 and one.lower().startswith(stem)]
+    return longer[0] if longer else mistyped(name, known)
 
 
 def _is_management(permissions: Permissions, _: str) -> bool:
@@ -261,7 +275,12 @@ def gap_line(gap: Gap, *, is_first: bool = False) -> bytes:
     """
     shown = GapShown(wanted_index=gap.wanted_index, next_index=gap.next_index)
     line = EventsStreamed(
-        index=gap.next_index - 1, events=(), gap=shown, error=ABSENT, details=ABSENT
+        index=gap.next_index - 1,
+        events=(),
+        gap=shown,
+        error=ABSENT,
+        details=ABSENT,
+        position=ABSENT,
     )
     return _line(line, _SKIPPED_IN_GO if is_first else _ERROR_IN_GO)
 
@@ -269,9 +288,19 @@ def gap_line(gap: Gap, *, is_first: bool = False) -> bytes:
 def error_line(next_index: int, text: str) -> bytes:
     """Return the last line of a stream that the server ends; the Go client sees only `EOF`."""
     line = EventsStreamed(
-        index=next_index - 1, events=(), gap=ABSENT, error=text, details=ABSENT
+        index=next_index - 1,
+        events=(),
+        gap=ABSENT,
+        error=text,
+        details=ABSENT,
+        position=ABSENT,
     )
     return _line(line, _SKIPPED_IN_GO)
+
+
+def with_position(line: bytes, position: str) -> bytes:
+    """Return a line with its position as the first key. Streams share their lines without it."""
+    return b'{"Position":"%b",%b' % (position.encode(), line[1:])
 
 
 def _line(line: EventsStreamed, last_key: bytes) -> bytes:

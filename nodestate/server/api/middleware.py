@@ -40,6 +40,7 @@ from nodestate.server.calls.authorization import authorize
 from nodestate.server.calls.options import NO_QUERY, Query
 from nodestate.server.calls.problems import INTERNAL, problem_of
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
+from nodestate.wire.positions import POSITION_HEADER, position_after
 from nodestate.wire.problems import Problem
 
 PARAMETERS_MAX: Final = 64
@@ -52,6 +53,7 @@ NANOSECONDS: Final = 1_000_000_000
 WAITING: Final = ".waiting"
 KEPT_TARGETS_MAX: Final = 20_000
 KEPT_TARGET_LENGTH_MAX: Final = 80
+_INDEX_LINE: Final = re.compile(rb"X-Nomad-Index: ([0-9]+)")
 X_CLUSTER: Final = istr(CLUSTER_HEADER)
 OTHER_CLUSTER: Final = Problem(
     421, f"this server is not of the cluster that {CLUSTER_HEADER} names"
@@ -168,7 +170,7 @@ class Middleware:
         return call, self._origins.problem_with(request)
 
     async def _serve(self, call: HttpCall, route: Route, target: Target) -> Reply:
-        """Run the route, and add the cluster's id if the caller asks for it."""
+        """Run the route, and add the cluster's id and a read's position if the caller asks."""
         admin = self._backend.admin
         headers = call.request.headers
         index_of = headers.get(INDEX_CLUSTER_HEADER)
@@ -179,6 +181,8 @@ class Middleware:
         ):
             # Another cluster's index means nothing here, so the query must not block.
             call.query = {**call.query, "index": "0"}
+        names_position = index_of and (route.may_block or route.name == "events")
+        applied_index = self._backend.view.applied_index() if names_position else 0
         try:
             reply = await self._answer(call, route)
         finally:
@@ -189,6 +193,8 @@ class Middleware:
             reply.headers += REPLAYED
         if cluster_id := headers.get(X_CLUSTER) or (index_of and admin.cluster_id):
             reply.headers += f"{CLUSTER_HEADER}: {cluster_id}\r\n".encode()
+        if names_position and reply.status == 200:
+            reply.headers += _position_line(call, reply, applied_index)
         return reply
 
     async def _send(self, call: HttpCall, reply: Reply) -> Sent:
@@ -404,3 +410,17 @@ def _request_id_line(request_id: str) -> bytes:
     if not (request_id.isascii() and request_id.isprintable()):
         return b""
     return f"X-Request-Id: {request_id[:REQUEST_ID_CHARACTERS_MAX]}\r\n".encode("ascii")
+
+
+def _position_line(call: HttpCall, reply: Reply, applied_index: int) -> bytes:
+    """Return the header with the position behind which a read's answer lacks the changes.
+
+    `applied_index` is from before the read. The answer's own index alone could be so old that a
+    stream from there has a gap, again and again. A read of the past has no position.
+    """
+    found = _INDEX_LINE.search(reply.headers)
+    if found is None or call.query.get("at") or call.query.get("at_index"):
+        return b""
+    index = max(applied_index, int(found[1]))
+    position = position_after(index, call.backend.admin.cluster_id)
+    return f"{POSITION_HEADER}: {position}\r\n".encode()

@@ -46,6 +46,7 @@ from nodestate.wire.nodes import (
     FullNode,
     NodeStub,
 )
+from nodestate.wire.positions import POSITION_HEADER
 from nodestate.wire.work import AllocationStub, FullAllocation, TaskStateShown
 
 # JSON Schemas. A record has one schema for requests and another for responses. Responses have every
@@ -245,6 +246,11 @@ CLUSTER: Final = Header(
     f"The cluster's id, if the request had `{INDEX_CLUSTER_HEADER}`.",
     is_certain=False,
 )
+POSITION: Final = Header(
+    POSITION_HEADER,
+    f"The event stream's `after` for all later changes, if the request had `{INDEX_CLUSTER_HEADER}`.",
+    is_certain=False,
+)
 OF_MISSING: Final = tuple(replace(header, is_certain=False) for header in OF_READ)
 """The headers of a read's 404. They are optional: the 404 for a missing record has them, but the
 404 for an unknown path does not."""
@@ -425,7 +431,7 @@ class _Writer:
     ) -> dict[str, Any]:
         done = None if about.answer is NEVER else self._done(about, is_head=is_head)
         if done is not None and _may_watch(route):
-            done["headers"] |= self._headers([CLUSTER])
+            done["headers"] |= self._headers([CLUSTER, POSITION])
         success = "204" if about.answer is NO_CONTENT else "200"
         found = {} if done is None else {success: done}
         for status in sorted({*ANY_REQUEST, *about.errors}):

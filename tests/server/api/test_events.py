@@ -125,6 +125,100 @@ async def test_a_stream_from_a_future_index_gets_a_gap_and_the_next_event(api):
         assert (await stream.events())[0]["Index"] == index + 1
 
 
+ASK_CLUSTER = {"X-Nodestate-Index-Cluster": "*"}
+
+
+async def position_of(api, path="/v1/nodes", method="GET"):
+    answer = await api.ask(method, path, headers=ASK_CLUSTER)
+    return answer.headers.get("x-nodestate-position")
+
+
+@pytest.mark.parametrize(("method", "path"), [("GET", "/v1/nodes"), ("HEAD", PATH)])
+async def test_a_stream_goes_on_after_the_position_of_a_read_and_of_a_line(
+    api, method, path
+):
+    await api.register()
+    position = await position_of(api, path, method)
+    indexes = [(await api.register()).index for _ in range(2)]
+
+    for index in indexes:
+        async with streaming(api, f"{TOPIC}&after={position}") as stream:
+            assert await stream.raw_line() == b"{}"
+            line = await stream.line()
+        assert line["Index"] == index
+        position = line["Position"]
+    assert position == await position_of(api)
+
+
+async def test_a_stream_has_positions_only_if_they_are_asked_for(api):
+    await api.register()
+
+    for query, has_position in [("after=0", True), ("after=", True), ("", False)]:
+        async with streaming(api, f"{TOPIC}&{query}") as stream:
+            await stream.raw_line()
+            assert ("Position" in await stream.line()) is has_position
+
+
+@pytest.mark.parametrize("index", [1, 10**6])
+@pytest.mark.parametrize("is_in_header", [False, True])
+async def test_a_position_of_another_cluster_gives_a_gap_however_long_the_log_is(
+    api, index, is_in_header
+):
+    last_index = [(await api.register()).index for _ in range(3)][-1]
+    query = f"index={index + 1}" if is_in_header else f"after={index}@other"
+    headers = {"X-Nodestate-Index-Cluster": "other"} if is_in_header else None
+
+    async with streaming(api, f"{TOPIC}&{query}", headers) as stream:
+        gap = await stream.line()
+        assert gap["Gap"] == {"WantedIndex": index + 1, "NextIndex": last_index + 1}
+        assert in_go(gap) == "skipped"
+        assert is_in_header or gap["Position"] == await position_of(api)
+        await api.register()
+        assert (await stream.events())[0]["Index"] == last_index + 1
+
+
+async def test_the_position_of_a_list_that_has_not_changed_for_long_gives_no_gap(api):
+    api.replica.event_buffer._events_max = 2
+    for _ in range(5):
+        await api.register()
+
+    position = await position_of(api, "/v1/jobs")
+
+    async with streaming(api, f"topic=Job&{TOPIC}&after={position}") as stream:
+        assert await stream.raw_line() == b"{}"
+
+
+@pytest.mark.parametrize("query", ["after=5", "after=5.ab", "after=5@a&index=6"])
+async def test_a_malformed_or_doubled_position_is_refused(api, query):
+    answer = await api.get(f"{PATH}?{query}")
+
+    assert (answer.status, "`after`" in answer.text) == (400, True)
+
+
+@pytest.mark.parametrize(
+    ("topic", "meant"),
+    [
+        ("Nodes", "Node"),
+        ("node:abc", "Node"),
+        ("Allocs", "Allocation"),
+        ("Eval", "Evaluation"),
+        ("Deploymnet", "Deployment"),
+        ("node_pool", "NodePool"),
+    ],
+)
+async def test_a_topic_that_resembles_a_known_one_is_refused(api, topic, meant):
+    answer = await api.get(f"{PATH}?topic={topic}")
+
+    assert (answer.status, f'did you mean "{meant}"?' in answer.text) == (400, True)
+
+
+async def test_the_topics_of_later_releases_of_nomad_are_allowed(api):
+    later = "Operator ACLAuthMethod ACLBindingRule HostVolume CSIVolume CSIPlugin NodeIdentity *"
+
+    async with streaming(api, "&".join(f"topic={x}" for x in later.split())) as stream:
+        assert stream.status == 200
+
+
 async def test_a_lagging_server_catches_up_to_the_requested_index_without_a_gap(api):
     """Another server has shown it already: here it must not come twice, nor be a gap."""
     index = (await api.register()).index

@@ -556,7 +556,7 @@ async def test_handlers_read_exactly_their_declared_parameters(make_api, looked_
     said["jobs.parse"].remove(
         "namespace"
     )  # only the check of its permission reads that
-    said["events"].remove("topic")  # it is read from the query's text, with its repeats
+    said["events"] -= {"topic", "index"}  # these are read from the query's text
     said["nodes.outage_summary"] |= {"index", "wait"}  # read only to refuse blocking
     found["nodes.give_up"].discard("prefix")  # read only to refuse it
     assert found == said

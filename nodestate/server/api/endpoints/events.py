@@ -20,6 +20,7 @@ from nodestate.server.api.event_lines import (
     error_line,
     gap_line,
     select,
+    with_position,
 )
 from nodestate.server.api.replies import JSON_TYPE, EndlessReply, Reply
 from nodestate.server.api.route import (
@@ -47,6 +48,8 @@ from nodestate.server.calls.waiting import (
 from nodestate.watches.event_buffer import Gap, Recorded
 from nodestate.watches.watch import Waiter, table_key
 from nodestate.wire.events import EventsStreamed
+from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
+from nodestate.wire.positions import OLDEST, Position, parse_position, position_after
 from nodestate.wire.problems import ProblemError
 from nodestate.wire.waits import WATCH_WAIT_S
 
@@ -83,7 +86,7 @@ class Consumer:
     """
 
     def __init__(
-        self, call: HttpCall, selection: Selection, wanted_index: int, *, is_stale: bool
+        self, call: HttpCall, selection: Selection, start: Position, *, is_stale: bool
     ) -> None:
         self._call = call
         self._backend = backend = call.backend
@@ -91,14 +94,22 @@ class Consumer:
         self._selection = selection
         self._is_stale = is_stale
         self._kinds = selection.kinds()
-        state = backend.view.state()
-        self._next_index, gap = self._buffer.begin(
-            wanted_index,
-            applied_index=backend.view.applied_index(),
-            kinds=self._kinds,
-            changed_index=selection.changed_index(state),
+        self._has_positions = "after" in call.query
+        applied_index = backend.view.applied_index()
+        gap: Gap | None
+        if _is_foreign(call, start):
+            gap = Gap(start.next_index, applied_index + 1)
+            self._next_index = gap.next_index
+        else:
+            self._next_index, gap = self._buffer.begin(
+                start.next_index,
+                applied_index=applied_index,
+                kinds=self._kinds,
+                changed_index=selection.changed_index(backend.view.state()),
+            )
+        self._first_line = (
+            HEARTBEAT if gap is None else self._placed(gap_line(gap, is_first=True))
         )
-        self._first_line = HEARTBEAT if gap is None else gap_line(gap, is_first=True)
         self._beat_at_s = backend.clock.monotonic_s() + HEARTBEAT_S
         self._has_acls = call.has_acls
         self._acl_indexes = self._current_acl_indexes()
@@ -136,6 +147,13 @@ class Consumer:
     def _end(self, reason: str) -> bytes:
         self._backend.streams_ended.add(1.0, _LABELS[reason])
         return error_line(self._next_index, f"{ENDED}: {reason}")
+
+    def _placed(self, line: bytes) -> bytes:
+        """Return the line that has led to `_next_index`, with its position if the client wants it."""
+        if not (line and self._has_positions):
+            return line
+        cluster_id = self._backend.admin.cluster_id
+        return with_position(line, position_after(self._next_index - 1, cluster_id))
 
     # When to end
 
@@ -201,7 +219,7 @@ class Consumer:
             line = self._line(entry, permissions, ages)
             self._next_index = entry.index + 1
             byte_count += len(line)
-            lines.append(line)
+            lines.append(self._placed(line))
         return lines[0] if len(lines) == 1 else b"".join(lines)
 
     def _due_lines(self) -> list[bytes]:
@@ -214,10 +232,11 @@ class Consumer:
         skipped_index = self._buffer.skipped_index
         if self._next_index <= skipped_index:
             # A snapshot replaced these entries: report a gap, but keep the stream.
+            gap = Gap(self._next_index, skipped_index + 1)
+            self._next_index = gap.next_index
             state = self._backend.view.state()
-            if self._selection.changed_index(state) >= self._next_index:
-                lines.append(gap_line(Gap(self._next_index, skipped_index + 1)))
-            self._next_index = skipped_index + 1
+            if self._selection.changed_index(state) >= gap.wanted_index:
+                lines.append(self._placed(gap_line(gap)))
         return lines
 
     def _line(
@@ -270,20 +289,20 @@ async def stream_events(call: HttpCall) -> Reply:
         request.read_namespace(query, may_be_all=True),
         has_details=request.read_flag(query, "details"),
     )
-    wanted_index = _parse_index(query.get("index", ""))
+    start = _read_start(call)
     options = request.read_mode(query, backend.config)
     request.check_region(query, backend.config)
     if backend.has_acls:
         await authorize(call, selection.need())
     await wait_until_fresh(call, options)
-    is_behind = wanted_index > backend.view.applied_index() + 1
+    is_behind = start.next_index > backend.view.applied_index() + 1
     if is_behind and not (options.is_stale or call.is_current):
         # The client may have this index from a server that is ahead of this one.
         deadline_s = call.remaining_s()
         await wait_until_linearizable(call, deadline_s=deadline_s)
         call.permit_again()
     headers = JSON_TYPE + NO_CACHE + index_line(backend.view.applied_index())
-    consumer = Consumer(call, selection, wanted_index, is_stale=options.is_stale)
+    consumer = Consumer(call, selection, start, is_stale=options.is_stale)
     return EndlessReply(
         headers,
         consumer.pieces(),
@@ -292,13 +311,30 @@ async def stream_events(call: HttpCall) -> Reply:
     )
 
 
-def _parse_index(text: str) -> int:
+def _read_start(call: HttpCall) -> Position:
+    """Return where the client wants to begin. A bare `index` names no cluster."""
+    # Not from `call.query`, in which the index of another cluster has become 0.
+    text, *_ = request.values_of(call.query_text, "index") or ("",)
     try:
-        return request.parse_index(text)
+        index = request.parse_index(text)
     except RequestError:
         raise RequestError(
             f"Unable to parse index: {text[:SHOWN_MAX]!r} is no index"
         ) from None
+    after = call.query.get("after")
+    if after is None:
+        named = call.request.headers.get(INDEX_CLUSTER_HEADER, "*")
+        return Position(index, named if index and named != "*" else "")
+    if index:
+        raise RequestError("give `after` or `index`, not both")
+    try:
+        return parse_position(after or OLDEST)
+    except ValueError as error:
+        raise RequestError(str(error)) from None
+
+
+def _is_foreign(call: HttpCall, start: Position) -> bool:
+    return start.cluster_id not in {"", call.backend.admin.cluster_id}
 
 
 def _admit(call: HttpCall) -> Callable[[], None]:
@@ -332,6 +368,10 @@ ROUTES: Final = (
                     "topic",
                     "`Node`, `Node:*` or `Node:` and a key; may be repeated. All if left out.",
                     is_repeatable=True,
+                ),
+                Parameter(
+                    "after",
+                    "Start behind this position, and send each line's `Position`; 0 starts at the oldest event kept.",
                 ),
                 Parameter(
                     "index",
