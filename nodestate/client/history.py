@@ -20,7 +20,8 @@ class HistoryOptions(TypedDict, total=False):
 
     `by` is an actor or a token's name. `text` is searched for in reasons, operations, names and
     ids, and `value` in the changed fields. `since` and `until` are in RFC 3339 if given as
-    strings. Pass an answer's `next_token` to get the next page.
+    strings. Pass an answer's `next_token` to get the next page, or its stored `position` as `after`
+    to get the later entries.
     """
 
     by: str
@@ -28,6 +29,7 @@ class HistoryOptions(TypedDict, total=False):
     value: str
     since: Time
     until: Time
+    after: str
     after_index: int
     per_page: int
     next_token: str

@@ -23,6 +23,9 @@ class Position(NamedTuple):
     next_index: int
     cluster_id: str
 
+    def is_foreign_to(self, cluster_id: str) -> bool:
+        return self.cluster_id not in {"", cluster_id}
+
 
 def position_after(index: int, cluster_id: str) -> str:
     """Return the position of a reader that has seen all events up to `index`."""

@@ -33,6 +33,7 @@ from nodestate.server.calls.options import (
 )
 from nodestate.server.calls.problems import too_large
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REASON_CHARACTERS_MAX
+from nodestate.wire.positions import OLDEST, Position, parse_position
 from nodestate.wire.problems import Problem, ProblemError
 
 # Query parameters: split, decoded, and validated in the same order as in Nomad.
@@ -180,6 +181,15 @@ def parse_index(text: str) -> int:
     if len(digits) > len(str(INDEX_MAX)) or int(digits) > INDEX_MAX:
         raise RequestError(INVALID_INDEX)
     return int(digits)
+
+
+def read_position(query: Query) -> Position | None:
+    """Return the position in the parameter `after`, or `None` if there is no such parameter."""
+    text = query.get("after")
+    try:
+        return None if text is None else parse_position(text or OLDEST)
+    except ValueError as error:
+        raise RequestError(str(error)) from None
 
 
 # Request bodies: read within limits, and parsed as exactly one JSON value in valid Unicode.

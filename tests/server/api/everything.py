@@ -20,7 +20,7 @@ ROUTE = {route.name: route for route in ROUTES}
 VALUES = {
     "port": "9100",
     "after": "0",
-    "after_index": "1",
+    "after_index": "0",
     "eval_priority": "80",
     "address": "127.0.0.1:4647",
     "algo": "aes256-gcm",

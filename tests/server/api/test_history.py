@@ -147,6 +147,18 @@ async def test_every_write_to_the_log_takes_a_reason(api):
     assert without == set()
 
 
+async def test_a_stored_position_skips_only_the_entries_of_its_own_cluster(api):
+    first = (await api.register()).index
+    asking = {"X-Nodestate-Index-Cluster": "*"}
+    page = await api.ask("GET", "/v1/history", headers=asking)
+    later = (await set_node(api, CLOSE)).index
+
+    own = await entries(api, f"after={page.headers['x-nodestate-position']}")
+    foreign = await entries(api, f"kind=node&after={first}@other")
+
+    assert (each(own, "Index"), each(foreign, "Index")) == ([later], [later, first])
+
+
 # Searching
 
 
@@ -206,7 +218,13 @@ async def test_a_value_is_found_in_the_fields_that_an_entry_changed(
     "query",
     [
         *("kind=nodes", "id=web", "kind=node&id=%ff", "since=14:00", "next_token=x"),
-        *("after_index=-1", "per_page=x", "namespace=a/b"),
+        *(
+            "after_index=-1",
+            "after=5",
+            "after=5@a&after_index=5",
+            "per_page=x",
+            "namespace=a/b",
+        ),
     ],
 )
 async def test_a_bad_parameter_is_refused(api, query):

@@ -49,7 +49,7 @@ from nodestate.watches.event_buffer import Gap, Recorded
 from nodestate.watches.watch import Waiter, table_key
 from nodestate.wire.events import EventsStreamed
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
-from nodestate.wire.positions import OLDEST, Position, parse_position, position_after
+from nodestate.wire.positions import Position, position_after
 from nodestate.wire.problems import ProblemError
 from nodestate.wire.waits import WATCH_WAIT_S
 
@@ -97,7 +97,7 @@ class Consumer:
         self._has_positions = "after" in call.query
         applied_index = backend.view.applied_index()
         gap: Gap | None
-        if _is_foreign(call, start):
+        if start.is_foreign_to(backend.admin.cluster_id):
             gap = Gap(start.next_index, applied_index + 1)
             self._next_index = gap.next_index
         else:
@@ -321,20 +321,13 @@ def _read_start(call: HttpCall) -> Position:
         raise RequestError(
             f"Unable to parse index: {text[:SHOWN_MAX]!r} is no index"
         ) from None
-    after = call.query.get("after")
+    after = request.read_position(call.query)
     if after is None:
         named = call.request.headers.get(INDEX_CLUSTER_HEADER, "*")
         return Position(index, named if index and named != "*" else "")
     if index:
         raise RequestError("give `after` or `index`, not both")
-    try:
-        return parse_position(after or OLDEST)
-    except ValueError as error:
-        raise RequestError(str(error)) from None
-
-
-def _is_foreign(call: HttpCall, start: Position) -> bool:
-    return start.cluster_id not in {"", call.backend.admin.cluster_id}
+    return after
 
 
 def _admit(call: HttpCall) -> Callable[[], None]:

@@ -44,6 +44,7 @@ from nodestate.server.api.past import (
     timeline_of,
 )
 from nodestate.server.api.replies import Reply
+from nodestate.server.api.request import read_position
 from nodestate.server.api.route import (
     NAMESPACE,
     NAMESPACES,
@@ -210,6 +211,21 @@ def _sees(call: HttpCall, namespace: str) -> Sees:
     return sees
 
 
+def _after_index(call: HttpCall) -> int:
+    """Return the index up to which the client has the entries; in another cluster it has none."""
+    index, after = (
+        parse_number(call.query, "after_index") or 0,
+        read_position(call.query),
+    )
+    if after is None:
+        return index
+    if index:
+        raise RequestError("give `after` or `after_index`, not both")
+    if after.is_foreign_to(call.backend.admin.cluster_id):
+        return 0
+    return max(after.next_index - 1, 0)
+
+
 async def _answer(
     call: HttpCall, tables: list[str], key: Any, *, name: str = "", prefix: str = ""
 ) -> Reply:
@@ -225,7 +241,7 @@ async def _answer(
         count=min(
             parse_per_page(query.get("per_page", "")) or PER_PAGE_DEFAULT, PER_PAGE_MAX
         ),
-        after_index=parse_number(query, "after_index") or 0,
+        after_index=_after_index(call),
         last_index=int(token or 0) or None,
         actor=query.get("by", ""),
         name=name,
@@ -281,6 +297,10 @@ def _operation(summary: str, *parameters: Parameter) -> Operation:
                 "value",
                 "Only changes with this text in `Fields`, before or after; case does not"
                 " matter. It is much slower than `text`.",
+            ),
+            Parameter(
+                "after",
+                "Only entries after this position; all, if it is another cluster's.",
             ),
             Parameter(
                 "after_index",
