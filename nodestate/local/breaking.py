@@ -61,8 +61,10 @@ def inject(
             cluster.say(f"{fault.kind} {fault.server}, process {pid}{lasting}")
         else:
             cluster.say(cluster.describe(fault))
+        # Read them under the lock: afterwards `up` or `heal` may end this fault at any time.
+        faults = cluster.faults()
     leader_name = leader.name if leader else ""
-    if note := what_to_expect(fault, cluster.faults(), cluster.names, leader_name):
+    if note := what_to_expect(fault, faults, cluster.names, leader_name):
         cluster.say(note)
     return fault
 

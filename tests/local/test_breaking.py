@@ -3,6 +3,7 @@ place of servers.
 """
 
 import math
+from contextlib import contextmanager
 from errno import ENOSPC
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -338,6 +339,20 @@ def test_a_fault_ends_when_its_time_is_over_and_not_before(pretend, kind):
     let_time_pass(cluster, fault.ends_at_s)
     until(lambda: cluster.states == ["server2 is on a failing disk"])
     assert not switches_of(cluster.servers[1]).has_failed
+
+
+def test_a_fault_may_be_over_before_its_command_has_ended(pretend, monkeypatch):
+    @contextmanager
+    def locked_until_the_time_is_over():
+        yield
+        cluster.injected.put([])
+
+    cluster = pretend()
+    monkeypatch.setattr(cluster.injected, "locked", locked_until_the_time_is_over)
+
+    hit(cluster, "partition", "leader", for_s=10)
+
+    assert cluster.said == ["server1 is cut off from the other servers, 10s left"]
 
 
 @pytest.mark.parametrize("mend", [heal, resume, restart])
