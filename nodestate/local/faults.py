@@ -285,8 +285,8 @@ def prefer_unharmed(
     candidates: Sequence[str], faults: Collection[ServerFault]
 ) -> Sequence[str]:
     """Return the candidates without a fault, or else all: `follower` twice then means two."""
-    harmed = {one.server for one in faults}
-    return [name for name in candidates if name not in harmed] or candidates
+    unharmed = [x for x in candidates if not any(one.involves(x) for one in faults)]
+    return unharmed or candidates
 
 
 # What the user is told

@@ -253,6 +253,15 @@ def test_a_follower_at_one_end_of_a_link_is_not_the_other_end(pretend, servers, 
     assert cluster.states == [state]
 
 
+def test_a_link_to_a_follower_twice_is_two_links(pretend):
+    cluster = pretend()
+
+    for _ in range(2):
+        hit(cluster, "slow_link", "leader", "follower", by_s=1)
+
+    assert [one.other for one in cluster.faults()] == ["server3", "server2"]
+
+
 def test_a_link_from_a_server_to_itself_is_refused(pretend):
     cluster = pretend()
 
