@@ -14,7 +14,6 @@ from nodestate.clock import SystemClock
 from nodestate.config.settings import SWITCHES_VARIABLE
 from nodestate.local.cluster import LocalCluster, wait_until
 from nodestate.local.ending import ClusterError
-from nodestate.local.fault_list import switches_of
 from nodestate.local.faults import (
     KILL,
     PAUSE,
@@ -148,8 +147,6 @@ def _refuse_unsafe_wipe(
 def _restart_empty(cluster: LocalCluster, files: ServerFiles) -> None:
     if pid := cluster.pids().get(files.name):
         _send_signal(cluster, ServerFault(KILL, files.name), pid)
-    if switches := switches_of(files):
-        switches.has_failed = False
     try:
         empty_data_dir(files)
     finally:

@@ -27,7 +27,7 @@ from nodestate.clock import SystemClock
 from nodestate.errors import TextError
 from nodestate.formats.texts import read_text
 from nodestate.local.ending import ClusterError, ignoring_closed_output
-from nodestate.local.fault_list import FaultList
+from nodestate.local.fault_list import FaultList, switches_of
 from nodestate.local.faults import (
     FOLLOWER,
     ISOLATE,
@@ -361,6 +361,9 @@ class LocalCluster:
         A server that is running is stopped first.
         """
         old = self.pids().get(files.name)
+        # A failed write was the old process's. The end of a fault would kill the new one for it.
+        if switches := switches_of(files):
+            switches.has_failed = False
         # Make the request before stopping the server, or `up` would report the stop as a crash.
         start_request(files).touch()
         if old is not None:

@@ -434,6 +434,21 @@ def test_a_failed_server_is_not_restarted_while_another_fault_keeps_it_down(
     assert not start_request(cluster.servers[0]).exists()
 
 
+def test_a_restarted_server_is_not_killed_for_a_write_that_it_failed_earlier(pretend):
+    cluster = pretend(1)
+    hit(cluster, "fill_disk", "server1", for_s=10)
+    fail_a_write(cluster, "server1")
+    hit(cluster, "kill", "server1")
+    let_time_pass(cluster)
+    restart(cluster, "server1")
+    pids = cluster.pids()
+
+    hit(cluster, "slow_disk", "server1", by_s=1, for_s=10)
+    let_time_pass(cluster)
+
+    assert cluster.pids() == pids
+
+
 def test_faults_change_only_under_the_lock_and_up_does_not_wait_for_it(pretend):
     cluster = pretend(1)
     hit(cluster, "fail_disk", "server1", for_s=10)
