@@ -61,8 +61,13 @@ class Reporter:
         cluster, before = self._cluster, self._faults
         if faults == before:
             return
-        with suppress(OSError):  # a full disk must not end the cluster
+        try:
             put_json(cluster.faults_path, FaultsSeen(cluster.names, faults))
+        except OSError:
+            # A full disk must not end the cluster. Nor may the old list stay: `doctor` and the
+            # page would call a healed server absent, until the next fault.
+            with suppress(OSError):
+                cluster.faults_path.unlink()
         self._faults = faults
         out = taken_out(faults)
         self._missed.update(out)

@@ -1,6 +1,7 @@
 """Tests what `nodestate up` tells its user of each fault and election."""
 
 import asyncio
+from errno import ENOSPC
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -10,6 +11,7 @@ from nodestate.local import reporter
 from nodestate.local.cluster import LocalCluster, write_configs
 from nodestate.local.faults import ServerFault
 from nodestate.local.probe import ServerAnswer
+from nodestate.local.switches import FAULTS_NAME
 
 PAUSED, ISOLATED, DOWN = {"kind": "pause"}, {"kind": "isolate"}, {"kind": "kill"}
 SLOW = {"kind": "slow_disk", "by_s": 0.2}
@@ -112,3 +114,18 @@ async def test_up_prints_faults_even_if_the_faults_file_cannot_be_written(
     await reporter.Reporter(cluster, cluster.servers[0]).look(None, {})
 
     assert said == ["server1 is paused"]
+
+
+async def test_on_a_full_disk_the_servers_are_not_told_of_a_fault_that_has_ended(
+    watched, monkeypatch, tmp_path
+):
+    monkeypatch.setattr(reporter, "ask_leader", AsyncMock(return_value=None))
+    watched.faults = [ServerFault("pause", "server1")]
+    await watched.reporter.look(None, {})
+    (told,) = tmp_path.glob(f"*/{FAULTS_NAME}")
+    monkeypatch.setattr(reporter, "put_json", Mock(side_effect=OSError(ENOSPC, "full")))
+
+    watched.faults = []
+    await watched.reporter.look(None, {})
+
+    assert not told.exists()
