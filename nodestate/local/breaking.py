@@ -17,6 +17,7 @@ from nodestate.local.ending import ClusterError
 from nodestate.local.faults import (
     KILL,
     PAUSE,
+    SLOW_DISK,
     WIPE,
     ServerFault,
     check_size,
@@ -41,7 +42,8 @@ def inject(
     if fault.kind not in _SIGNALS:
         _require_switches(cluster)
     # Ask before the fault begins, which may cost the leader its majority.
-    leader = asyncio.run(cluster.ask_leader()) if fault.traits.hits == "links" else None
+    may_be_hidden = fault.traits.hits == "links" or fault.kind == SLOW_DISK
+    leader = asyncio.run(cluster.ask_leader()) if may_be_hidden else None
     with cluster.injected.locked():
         if for_s is not None:
             fault = replace(fault, ends_at_s=SystemClock().monotonic_s() + for_s)

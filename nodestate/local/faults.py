@@ -300,38 +300,34 @@ def what_to_expect(
     `faults` includes `fault`. `leader` is "" if none is known.
     """
     quorum = len(names) // 2 + 1
-    out = taken_out(faults)
-    alike = {
-        one.server
-        for one in faults
-        if one.kind == fault.kind and one.by_s * fault.by_s > 0
-    }
     if fault.traits.disk_errno:
         return (
             f"{fault.server} stops at the next write to its journal. "
             "Its history and snapshots are not hit."
         )
-    if fault.kind == SLOW_DISK:
-        fast_count = len(set(names) - out - alike)
-        if fast_count >= quorum:
-            return (
-                f"The majority hides this: a write waits only for {quorum} of {len(names)} "
-                f"disks. To delay writes, slow down {fast_count - quorum + 1} more."
-            )
+    alike = {
+        one.server
+        for one in faults
+        if one.kind == fault.kind and one.by_s * fault.by_s > 0
+    }
     if fault.kind == SKEW_CLOCK and len(alike) < quorum:
         return (
             f"The majority hides this: the time is what {quorum} of {len(names)} clocks "
             f"say. To move the time, skew {quorum - len(alike)} more the same way."
         )
-    if "other" in fault.traits.options and leader:
-        return _hidden_links(fault, faults, names, leader)
-    return ""
-
-
-def _hidden_links(
-    fault: ServerFault, faults: Sequence[ServerFault], names: Sequence[str], leader: str
-) -> str:
-    if not is_majority(_reached_by(leader, faults, names, slow_too=False), names):
+    if not leader:
+        return ""
+    # A write is fast while a majority has both a fast link to the leader, and a fast disk.
+    fast = set(_reached_by(leader, faults, names, slow_too=False))
+    fast -= {one.server for one in faults if one.kind == SLOW_DISK}
+    if len(fast) < quorum:
+        return ""
+    if fault.kind == SLOW_DISK:
+        return (
+            f"The majority hides this: a write waits only for {quorum} of {len(names)} "
+            f"disks. To delay writes, slow down {len(fast) - quorum + 1} more."
+        )
+    if "other" not in fault.traits.options:
         return ""
     ends = {end for link in fault.links(names) if leader in link for end in link}
     if not ends:
