@@ -262,6 +262,13 @@ def test_a_link_to_a_follower_twice_is_two_links(pretend):
     assert [one.other for one in cluster.faults()] == ["server3", "server2"]
 
 
+def test_a_follower_is_found_although_each_has_a_fault(pretend):
+    cluster = pretend()
+    hit(cluster, "partition", "follower", "follower")
+
+    assert cluster.find("follower").name == "server3"
+
+
 def test_a_link_from_a_server_to_itself_is_refused(pretend):
     cluster = pretend()
 
@@ -324,6 +331,15 @@ def test_healing_one_server_does_not_wait_for_servers_that_are_hindered(pretend)
     hit(cluster, "slow_link", "server2", "server3", by_s=60)
     heal(cluster, "server1")
     assert (cluster.awaited, cluster.said[-1]) == (None, "healed server1")
+
+
+def test_without_a_leader_no_server_is_taken_for_removed(pretend):
+    cluster = pretend()
+    cluster.members = {}
+
+    heal(cluster, "server3")
+
+    assert cluster.said == ["Warning: server3 has no fault"]
 
 
 def test_a_removed_server_has_something_to_heal(pretend):

@@ -129,3 +129,10 @@ async def test_on_a_full_disk_the_servers_are_not_told_of_a_fault_that_has_ended
     await watched.reporter.look(None, {})
 
     assert not told.exists()
+
+
+async def test_a_defect_while_the_servers_are_asked_is_raised(watched, monkeypatch):
+    monkeypatch.setattr(reporter, "ask_leader", AsyncMock(side_effect=KeyError))
+
+    with pytest.raises(KeyError):
+        await watched.reporter.look(None, {})
