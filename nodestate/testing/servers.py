@@ -195,10 +195,13 @@ class Servers:
         has_recovered = (
             isinstance(process, SwitchedProcess) and process.switches.needs_restart
         )
-        if has_recovered:
-            await self.kill(process)  # the server may still be stopping
-        if has_recovered or fault.kind == KILL:
-            self._start_unless_killed(fault.server)
+        try:
+            if has_recovered:
+                await self.kill(process)  # the server may still be stopping
+        finally:
+            # Also if this is cancelled: a second call would no longer find the fault.
+            if has_recovered or fault.kind == KILL:
+                self._start_unless_killed(fault.server)
         self._obey(fault.server)
 
     async def heal(self) -> None:

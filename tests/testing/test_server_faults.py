@@ -195,6 +195,27 @@ def test_a_server_with_a_bad_disk_stops_at_its_next_write_and_comes_back(cluster
     assert reason in log_of(cluster.processes[0])
 
 
+def test_a_server_comes_back_if_the_end_of_its_bad_disk_is_cancelled(
+    virtual, monkeypatch
+):
+    async def cancelled():
+        raise asyncio.CancelledError
+
+    async def end(fault):
+        with pytest.raises(asyncio.CancelledError):
+            await virtual.servers.end(fault)
+
+    process = virtual.processes[0]
+    with virtual.fail_disk("server1"):
+        until(lambda: write(virtual.urls[1], "meanwhile") and not process.is_running)
+        proxy = virtual.servers.proxies[process]
+        monkeypatch.setattr(proxy, "refuse_until_back", cancelled)
+
+        virtual._loop.run(end(*virtual.servers.faults))
+
+        assert process.is_running
+
+
 def log_of(process):
     return process.log_text() if process.has_pid else process.log_tail()
 
