@@ -20,6 +20,7 @@ from nodestate.cli.flags import Flags
 from nodestate.cli.nomad_commands import ABSENT, ALIASES
 from nodestate.cli.session import Command, connection_flags
 from nodestate.client import Client
+from nodestate.client.reads import NOW
 from nodestate.config.settings import (
     SETTINGS,
     ServerConfig,
@@ -31,6 +32,7 @@ from nodestate.config.sources import dev_config
 from nodestate.formats.secret import new_cluster_key
 from nodestate.local.processes import take_free_ports
 from nodestate.model.job import GroupSummary, JobStatus
+from nodestate.model.text import NO_TIME
 from nodestate.server import server
 from nodestate.server.api.endpoints.metrics.gauges import (
     CONDITIONS_DESCRIPTION,
@@ -85,8 +87,7 @@ _METHODS: Final = f"""\
 ## All methods
 
 `Reading[T]` is a read: awaited it is a `T`, and it can be [watched](../integrate/python.md#watching). `SyncClient`
-returns the `T` itself. Every read of replicated data also takes a `query`, which sets an
-index to wait for, `stale` or `consistent`. Writes also take an `idempotency_key`.
+returns the `T` itself. A `query` sets an index to wait for, `stale` or `consistent`.
 """
 _METRICS: Final = f"""\
 {NOTE}
@@ -336,26 +337,18 @@ def python_page() -> str:
 
 
 def _method_row(name: str, method: Callable[..., Any]) -> str:
-    signature = inspect.signature(method)
     hints = get_type_hints(method)
-    takes: list[str] = []
-    is_by_name = False
-    for each in list(signature.parameters.values())[1:]:
-        if each.name in {"query", "idempotency_key"}:
-            continue
-        if each.kind is each.VAR_KEYWORD:
-            (options,) = get_args(hints[each.name])
-            names = [key for key in get_type_hints(options) if key not in takes]
-            takes += [*(() if is_by_name else ("*",)), *(f"{key}=" for key in names)]
-            continue
-        if each.kind is each.KEYWORD_ONLY and not is_by_name:
-            takes.append("*")
-            is_by_name = True
-        is_left_out = each.default is not each.empty
-        takes.append(f"{each.name}={each.default!r}" if is_left_out else each.name)
+    _, *parameters = inspect.signature(method).parameters.values()
+    bare = inspect.Signature([x.replace(annotation=x.empty) for x in parameters])
+    takes = (
+        str(bare).replace(repr(NOW), "Query()").replace(repr(NO_TIME), "Timestamp(0)")
+    )
     returned = re.sub(r"\b\w+\.(?=\w)", "", _type_name(hints["return"]))
     said = (inspect.getdoc(method) or "").split("\n\n")[0].replace("\n", " ")
-    return row(f"`{name}({', '.join(takes)})`", f"`{returned}`", said)
+    if parameters and parameters[-1].kind is inspect.Parameter.VAR_KEYWORD:
+        (options,) = get_args(hints[parameters[-1].name])
+        said += f" Options: `{'`, `'.join(get_type_hints(options))}`."
+    return row(f"`{name}{takes}`", f"`{returned}`", said)
 
 
 def _type_name(hint: Any) -> str:

@@ -4,7 +4,7 @@ from typing import TypedDict, Unpack
 
 from nodestate.client.messages import path_of
 from nodestate.client.nodes import read_of_node
-from nodestate.client.reads import NOW, Query, Reading, nonempty_strings
+from nodestate.client.reads import NOW, Query, Reading, check_strings, nonempty_strings
 from nodestate.client.times import Time, time_text
 from nodestate.client.transport import Part
 from nodestate.wire.history import (
@@ -50,6 +50,7 @@ class History(Part):
 
         `name` picks records by their whole name, `prefix` by their id.
         """
+        check_strings("kinds", kinds)
         picked = nonempty_strings(kind=",".join(kinds), name=name, prefix=prefix)
         return self._page(picked, query, options)
 
@@ -81,6 +82,7 @@ class History(Part):
         *kinds: str,
     ) -> Reading[HistoryDiff]:
         """List the records that differ between two times or indexes; `last` defaults to now."""
+        check_strings("kinds", kinds)
         parameters = nonempty_strings(kind=",".join(kinds))
         for name, moment in (("from", first), ("to", last)):
             if isinstance(moment, int):

@@ -18,6 +18,7 @@ from nodestate.client.reads import (
     Query,
     Reading,
     Watch,
+    check_strings,
     nonempty_strings,
 )
 from nodestate.client.times import Time, in_nanoseconds, time_text, with_plain_times
@@ -150,6 +151,7 @@ class Nodes(Part):
         self, *fields: str, query: Query = NOW, **options: Unpack[ListOptions]
     ) -> Reading[Entries]:
         """List nodes with only the given fields, such as `Name`, `Meta.rack` or `Allocated`."""
+        check_strings("fields", fields)
         parameters = nonempty_strings(fields=",".join(fields) or "ID", **options)
         return self._calls.read(path_of("nodes"), Entries, query, parameters)
 
@@ -208,6 +210,7 @@ class Nodes(Part):
         choice: dict[str, str],
         query: Query,
     ) -> Reading[Answer]:
+        check_strings("node_ids", node_ids)
         if not all(node_ids):
             raise ValueError("a node's id is empty")
 

@@ -27,6 +27,16 @@ def nonempty_strings(**values: object) -> dict[str, str]:
     }
 
 
+def check_strings(name: str, values: tuple[object, ...]) -> None:
+    """Raise `TypeError` unless each argument of the parameter `*name` is a string."""
+    for value in values:
+        if not isinstance(value, str):
+            raise TypeError(
+                f"{name}: each argument must be a string, not a {type(value).__name__};"
+                f" write *{name} to pass a list"
+            )
+
+
 class ListOptions(TypedDict, total=False):
     """Options that every list accepts.
 

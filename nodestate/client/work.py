@@ -11,6 +11,7 @@ from nodestate.client.reads import (
     Query,
     Reading,
     Watch,
+    check_strings,
     nonempty_strings,
 )
 from nodestate.client.times import with_plain_times
@@ -442,6 +443,7 @@ class Evaluations(Part):
         or has failed without a replacement. A filter skips such an evaluation. Giving its id, or
         an unknown id, raises `ResponseError`, and nothing is deleted.
         """
+        check_strings("evaluation_ids", evaluation_ids)
         reply = await self._calls.change(
             path_of("evaluations"),
             EvaluationsSent(eval_ids=evaluation_ids, filter=filter),
