@@ -16,6 +16,7 @@ from nodestate.testing import (
     schedules,
     simulated_cluster,
 )
+from tests import other_project
 
 pytest_plugins = ["pytester"]
 
@@ -250,3 +251,28 @@ def test_on_windows_only_the_fixtures_fail_and_name_wsl(pytester, monkeypatch):
 
     ran.assert_outcomes(passed=1, errors=3)
     assert ran.outlines.count(portable.NEEDS_WSL) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("shell")
+@pytest.mark.parametrize("method", [None, "forkserver"])
+@pytest.mark.parametrize("order", [("shell", "fixture"), ("fixture", "shell")])
+def test_a_process_pool_has_the_variables_of_its_own_test(pytester, method, order):
+    """The fork server keeps the environment of the test that first needs it."""
+    tests = f"""
+        import multiprocessing, os, pytest
+        from concurrent.futures import ProcessPoolExecutor
+
+        NAMES = "NOMAD_ADDR", "NODESTATE_ADDR", "NOMAD_TOKEN", "NODESTATE_TOKEN", "no_proxy"
+
+        @pytest.mark.parametrize("cluster", {[*order, *order]})
+        def test_it(request, cluster):
+            if cluster == "fixture":
+                request.getfixturevalue("nodestate_server")
+            with ProcessPoolExecutor(1, multiprocessing.get_context({method!r})) as pool:
+                assert [*pool.map(os.getenv, NAMES)] == [*map(os.getenv, NAMES)]
+    """
+
+    ran = other_project.run(pytester, tests, "-p", other_project.PLUGIN)
+
+    ran.assert_outcomes(passed=4)

@@ -7,7 +7,8 @@ import os
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, override
+lazy import multiprocessing
 
 TEST_FOLDER_VARIABLE: Final = "NODESTATE_TEST_DIR"
 """Names a folder for the files of the tool under test, and so marks a test's environment."""
@@ -90,6 +91,10 @@ def _replace(during: Mapping[str, str | None]) -> Callable[[], None]:
     before = {name: os.environ.get(name) for name in during}
     for name, value in during.items():
         _set(name, value)
+    # multiprocessing passes its `_config` on to every process that it starts, and has no public hook.
+    config = multiprocessing.current_process()._config  # type: ignore[attr-defined]  # noqa: SLF001
+    carried = config.setdefault(__name__, _CarriedVariables({}))
+    carried.names |= OF_ANOTHER_CLUSTER | during.keys()
 
     def undo() -> None:
         for name, value in before.items():
@@ -105,3 +110,21 @@ def _set(name: str, value: str | None) -> None:
         os.environ.pop(name, None)
     else:
         os.environ[name] = value
+
+
+class _CarriedVariables:
+    """Gives a child of `multiprocessing` its parent's present values of some variables.
+
+    A child of the fork server inherits the environment that the parent had when the fork server
+    started. That may be the shell's, with the user's own cluster, or that of an earlier test. This
+    object is pickled for each child, and sets the variables there before the child's code runs.
+    """
+
+    def __init__(self, variables: Mapping[str, str | None]) -> None:
+        self.names = set(variables)
+        for name, value in variables.items():
+            _set(name, value)
+
+    @override
+    def __reduce__(self) -> tuple[type, tuple[dict[str, str | None]]]:
+        return type(self), ({name: os.environ.get(name) for name in self.names},)
