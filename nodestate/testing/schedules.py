@@ -13,6 +13,7 @@ import random  # noqa: TID251  always seeded
 import sys
 import textwrap
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
@@ -306,7 +307,8 @@ def _signature_for_pytest(test: Test) -> inspect.Signature:
     """Return a test's signature without `cluster` and `faults`, which are not pytest fixtures."""
     if inspect.iscoroutinefunction(test):
         raise TypeError("@given_faults takes a plain def: call asyncio.run(…) in it")
-    signature = inspect.signature(test)
+    # An annotation may name a class that is imported only for type checkers.
+    signature = inspect.signature(test, annotation_format=Format.STRING)
     others = dict(signature.parameters)
     if not (others.pop("cluster", None) and others.pop("faults", None)):
         raise TypeError(f"{test.__name__} must take the arguments cluster and faults")

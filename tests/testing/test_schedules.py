@@ -1,9 +1,11 @@
 """Tests that schedules of faults are drawn, shrunk, printed and replayed."""
 
+import inspect
 import time
 from contextlib import suppress
 from datetime import timedelta
 from types import SimpleNamespace
+from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
@@ -14,6 +16,11 @@ from nodestate.errors import NodestateError, ResponseError
 from nodestate.local.faults import KINDS
 from nodestate.testing import At, given_faults, schedules
 from nodestate.testing.simulated.cluster import SimulatedProcess
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from nodestate.testing.cluster import Cluster
 
 
 @pytest.mark.slow
@@ -245,3 +252,11 @@ def test_a_scheduled_wipe_is_left_out_during_another_fault_of_a_server(
     given_faults(replay=steps, virtual_time=True)(keeps_acknowledged_writes)()
 
     assert wiped == (["server1"] if during == "wipe" else [])
+
+
+def test_the_annotations_of_a_test_are_not_evaluated():
+    @given_faults()
+    def test(cluster: Cluster, faults, tmp_path: Path) -> None:
+        pass
+
+    assert [*inspect.signature(test).parameters] == ["tmp_path"]
