@@ -11,6 +11,7 @@ then fails without faults, the search goes on in the *plain scene*, which has ne
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
+from itertools import chain, groupby, islice, zip_longest
 from typing import Final, Literal, NamedTuple
 
 from nodestate.testing.baseline import (
@@ -191,6 +192,15 @@ class Search:
         if self.has_added_work and not self._baseline.trials(faults):
             self._baseline = self._idle
         return self._baseline.trials(faults)
+
+    def limited(self, trials: Sequence[Trial], runs_max: int) -> list[Trial]:
+        """Return at most `runs_max` of the trials, in their order; the faults take turns."""
+        by_fault = [[*some] for _, some in groupby(trials, lambda one: one.fault)]
+        in_turns = filter(None, chain.from_iterable(zip_longest(*by_fault)))
+        chosen = {*islice(in_turns, runs_max)}
+        if left_out := [first.fault for first, *_ in by_fault[runs_max:]]:
+            self._unjudged.add(f"faults that -runs left out: {', '.join(left_out)}")
+        return [one for one in trials if one in chosen]
 
     def estimate_s(self, trial: Trial) -> float:
         return self._baseline.estimate_s(trial)

@@ -238,7 +238,7 @@ def report(monkeypatch):
 
 
 def test_the_report_has_findings_with_their_replay_and_what_was_left_or_ignored(report):
-    ran = report("-faults=503,504", "-runs=2")
+    ran = report("-faults=503")
 
     assert ran.code == 1
     assert ran.out.strip().splitlines() == [
@@ -253,8 +253,7 @@ def test_the_report_has_findings_with_their_replay_and_what_was_left_or_ignored(
         "Ignored, since runs without faults differ in it:",
         f"  {IGNORED}",
         "",
-        "1 finding in 2 runs of 2 writes; the command exited with an error in 1 run; "
-        "-runs left 2 untried",
+        "1 finding in 2 runs of 2 writes; the command exited with an error in 1 run",
     ]
     estimate, *progress = ran.err.splitlines()
     assert re.fullmatch(r"2 runs with faults, in about [1-9]\d* s", estimate)
@@ -262,6 +261,22 @@ def test_the_report_has_findings_with_their_replay_and_what_was_left_or_ignored(
         f"1/2 finding: {FOUND}",
         f"2/2 failed: {FAILED}",
     ]
+
+
+def test_a_limit_of_runs_is_spread_over_the_faults(report):
+    ran = report("-json", "-faults=503,504,lose_requests", "-runs=4")
+
+    found = json.loads(ran.out)
+    names = [f"{one['Fault']}@{one['Write']}" for one in found["Runs"]]
+    assert names == ["503@1", "503@2", "504@1", "lose_requests@1"]
+    assert (found["Untried"], found["NotCompared"]) == (2, [])
+
+
+def test_the_report_names_the_faults_that_a_limit_of_runs_left_out(report):
+    ran = report("-faults=503,504,lose_requests", "-runs=1")
+
+    assert "  faults that -runs left out: 504, lose_requests\n" in ran.out
+    assert ran.out.endswith("; -runs left 5 untried\n")
 
 
 def test_a_replay_shows_the_requests_and_fails_if_it_hits_nothing(report):

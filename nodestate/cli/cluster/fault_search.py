@@ -90,7 +90,7 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
         switch("daemon", "the command never ends, and should follow what -meanwhile does"),
         Flag("faults", "<names>", "only these, such as 503,fail_read"),
         switch("strict", "every warning of a run with a fault is a finding"),
-        Flag("runs", "<n>", f"try at most so many faults (default {RUNS_DEFAULT})", kind=int),
+        Flag("runs", "<n>", f"make at most so many runs, spread over the faults (default {RUNS_DEFAULT})", kind=int),
         duration("timeout", "a longer run hangs, or a daemon is late (default 5 times a clean run, at least 30s)"),
         Flag("replay", "<fault>@<write>", "try only this, and show the requests"),
         switch("json", "write the results as JSON"),
@@ -163,7 +163,7 @@ def _test(session: Session) -> int:
                 f'The {which} node gets one task, of the job "{testbed.ADDED_JOB_ID}"'
             )
         planned = [only] if only else searching.trials(faults)
-        chosen = planned[: args.runs or RUNS_DEFAULT]
+        chosen = searching.limited(planned, args.runs or RUNS_DEFAULT)
         results = list(_play(session, searching, chosen))
     return write_report(session, searching, results, len(planned) - len(chosen))
 
