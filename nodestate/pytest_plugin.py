@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from nodestate.testing.sharing import SharedClusters
 
 MARKER: Final = "nodestate_from"
+ACL_MARKER: Final = "nodestate_acl"
 _FIXTURES: Final = ("nodestate_server", "nodestate_cluster")
 _running: "dict[pytest.Item, tuple[ExitStack, dict[str, str]]]" = {}
 """For each running test: what is undone after its last fixture, and the environment before it."""
@@ -36,6 +37,7 @@ def pytest_configure(config: "pytest.Config") -> None:
         "markers",
         f"{MARKER}(file): nodestate's fixtures begin with the state of this snapshot",
     )
+    config.addinivalue_line("markers", f"{ACL_MARKER}: nodestate's fixtures have ACLs")
 
 
 @pytest.hookimpl(hookwrapper=True)
@@ -91,12 +93,16 @@ def _for_one_test(
 
     clusters: SharedClusters = request.getfixturevalue("_nodestate_clusters")
     marker = request.node.get_closest_marker(MARKER)
-    if marker is None:
-        shared = clusters.empty(fixture)
-    elif len(marker.args) != 1 or marker.kwargs:
+    if marker and (len(marker.args) != 1 or marker.kwargs):
         raise TypeError(f'write @pytest.mark.{MARKER}("backup.snap")')
+    acl = request.node.get_closest_marker(ACL_MARKER)
+    if acl and (acl.args or acl.kwargs):
+        raise TypeError(f"@pytest.mark.{ACL_MARKER} takes no arguments")
+    if marker or acl:
+        snapshot = request.path.parent / marker.args[0] if marker else None
+        shared = clusters.marked(fixture, snapshot, acl=acl is not None)
     else:
-        shared = clusters.with_snapshot(fixture, request.path.parent / marker.args[0])
+        shared = clusters.empty(fixture)
     cluster = shared.take()
     until_end, shell = _running[request.node]
     until_end.enter_context(leading_to(cluster.urls, cluster.token, shell))

@@ -96,13 +96,15 @@ def running_cluster(
     *,
     settings: Mapping[str, Setting] | None = None,
     snapshot: Snapshot = None,
+    acl: bool = False,
     purged_nodes_rejoin: bool = True,
 ) -> Iterator[Cluster]:
     """Run `count` servers, and yield their `Cluster`; they stop when the block or process ends.
 
     `settings` are those of a server's configuration file. `NODESTATE_*` variables of this process
     do not reach the servers. With a `snapshot` file of Nomad or nodestate, the servers begin with
-    its state, and simulated agents adopt its nodes, which get reserved IP addresses. If
+    its state, and simulated agents adopt its nodes, which get reserved IP addresses. With `acl`,
+    the servers have ACLs, and the cluster's `token` is a management token. If
     `purged_nodes_rejoin` is false, simulated agents do not register a purged node again.
     """
     with contextlib.ExitStack() as ending:
@@ -113,7 +115,7 @@ def running_cluster(
         back_ports, listed_ports = ports[:count], ports[count:]
         quick = {**QUICK, **(settings or {})}
         servers, rehearsal = lay_out_from(
-            snapshot, directory, count, quick, listed_ports
+            snapshot, directory, count, quick, listed_ports, acl=acl
         )
         processes = _processes_of(servers, back_ports, settings or {})
         ending.callback(stop_all, processes)
@@ -127,6 +129,7 @@ def running_cluster(
             processes,
             directory,
             rehearsal=rehearsal,
+            acl=acl,
             purged_nodes_rejoin=purged_nodes_rejoin,
             clock=RealTimeClock(),
         )

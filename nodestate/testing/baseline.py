@@ -397,6 +397,15 @@ class Baseline:
 
         def play(seen: Injector) -> Played:
             testbed.stubs.follow(seen, self.first_drained_id)
+            try:
+                played = play_tool(seen)
+            except CannotJudgeError:  # a daemon may have ended because of a 403
+                self._expect_no_denial(seen)
+                raise
+            self._expect_no_denial(seen)
+            return played
+
+        def play_tool(seen: Injector) -> Played:
             if tool.daemon:
                 daemon = DaemonRun(testbed, tool, seen)
                 return daemon.play(self._expected.get("alone"), limit_s)
@@ -405,6 +414,10 @@ class Baseline:
             return self._player.play(seen, limit_s)
 
         return observed_run(testbed, self.scene, tool, trial, play)
+
+    def _expect_no_denial(self, seen: Injector) -> None:
+        if self._tool.acl:
+            seen.objections.expect_no_denial()
 
 
 def _nodes_that_are(eligibility: str, state: EndState) -> set[str]:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from functools import partial
+from hashlib import sha256
 from http import HTTPStatus
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -19,8 +20,9 @@ from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import connections_needed
 from nodestate.agents.identities import FIRST_ADDRESS, FleetSpec, identities
 from nodestate.client import SyncClient, sync
+from nodestate.client.acl import TokenSpec
 from nodestate.client.times import in_seconds
-from nodestate.clock import Clock, SystemClock
+from nodestate.clock import Clock, SystemClock, SystemIdSource
 from nodestate.errors import ResponseError
 from nodestate.local import faults
 from nodestate.local.faults import ServerFault
@@ -74,18 +76,23 @@ class Cluster(HttpFaults):
         *,
         poll_s: float = POLL_S,
         rehearsal: Rehearsal | None = None,
+        acl: bool = False,
         purged_nodes_rejoin: bool = True,
         clock: Clock | None = None,
     ) -> None:
         """Wrap server processes, started or not; `checkpoint` saves its files in `directory`.
 
+        With `acl`, `start` bootstraps the ACLs, unless the `rehearsal` brings a token.
         With `purged_nodes_rejoin`, a simulated agent registers its node again after a purge.
         `clock` is the clock of the simulated agents.
         """
         self.processes = processes
         self.urls = tuple(process.files.url for process in processes)
-        self.token = "" if rehearsal is None else rehearsal.token
-        """The management token that `client` uses; empty unless there are ACLs and a snapshot."""
+        self.token = SystemIdSource().new_id() if acl else ""
+        """The management token that `client` uses; empty without `acl` or a snapshot's ACLs."""
+        if rehearsal is not None:
+            self.token = rehearsal.token
+        self._is_new = True
         self._rehearsal = rehearsal
         self._clock = clock or SystemClock()
         self._adoption_secret = None if rehearsal is None else rehearsal.secret
@@ -129,6 +136,9 @@ class Cluster(HttpFaults):
         """Start the servers that are down, and wait until all of them serve."""
         self._loop.start()
         self._loop.run(self.servers.start())
+        if self._is_new and self.token and self._rehearsal is None:
+            self._loop.run(self.servers.bootstrap())
+        self._is_new = False
         if self._adoption_secret is not None and not self._checkpoints:
             self.client.run(until_all_vote(self.client.asynchronous))
             self.checkpoint()  # before the agents begin to change anything
@@ -260,8 +270,8 @@ class Cluster(HttpFaults):
     def every_state(self, *, token: str = "") -> list[list[Node]]:
         """Return a list of all nodes for each log entry that changed a node, oldest first.
 
-        The history begins at the last `rewind`; with a fixture, that is the start of the test. With
-        ACLs, pass a `token` that may read nodes.
+        The history begins at the last `rewind`; with a fixture, that is the start of the test. A test
+        that has bootstrapped the ACLs by itself passes a `token` that may read nodes.
         """
         urls = self.servers.healthy_urls()
         return self.client.run(
@@ -326,6 +336,7 @@ class Cluster(HttpFaults):
         if self._rehearsal is not None:
             first = self.processes[0].files
             self._rehearsal.seed(first.config_path, first.data_dir)
+        self._is_new = True
         self._checkpoints.clear()
         self._secrets = {}
         self._fleets = []
@@ -350,6 +361,22 @@ class Cluster(HttpFaults):
                             raise
         finally:
             client.namespace = namespace
+
+    def token_for(self, policy: str) -> str:
+        """Create a token that has only this policy, in HCL or JSON, and return its secret.
+
+        cluster.token_for('node { policy = "read" }')
+        """
+        if not self.token:
+            raise RuntimeError(
+                "the cluster has no management token: give acl=True, the mark nodestate_acl, or -acl"
+            )
+        name = f"test-{sha256(policy.encode()).hexdigest()[:8]}"
+        self.client.acl.put_policy(name, policy)
+        spec = TokenSpec(name=name, type="client", policies=[name])
+        secret = self.client.acl.create_token(spec).secret_id
+        self._loop.run(self.servers.catch_up())  # or a stale read could be refused
+        return secret
 
     def add_node(self, **fields: object) -> Node:
         """Register a node that is ready, with Nomad's names for its fields; return it.

@@ -34,6 +34,7 @@ PARENT_POLL_S: Final = 0.2
 
 _OF_CLUSTER: Final = (
     "add_node",
+    "token_for",
     "set_status",
     "set_meta",
     "reboot",
@@ -149,7 +150,7 @@ class Control:
 async def serve(testbed: Testbed, parent_pid: int, say: Callable[[str], None]) -> None:
     """Serve the control port until a signal comes, or the parent process ends.
 
-    Once the port is open, `say` gets one line of JSON with the addresses and the token.
+    Once the port is open, `say` gets one line of JSON with the addresses and the tokens.
     """
     control, cluster = Control(testbed), testbed.cluster
     loop, ended = asyncio.get_running_loop(), asyncio.Event()
@@ -186,6 +187,8 @@ async def serve(testbed: Testbed, parent_pid: int, say: Callable[[str], None]) -
             await web.TCPSite(runner, "127.0.0.1", 0).start()
             own = f"http://127.0.0.1:{runner.addresses[0][1]}"
             served = {"url": cluster.url, "urls": cluster.urls, "token": cluster.token}
+            if testbed.policy_token:
+                served["policy_token"] = testbed.policy_token
             say(encode_json(served | {"control": own}).decode())
             while os.getppid() == parent_pid and not ended.is_set():
                 with suppress(TimeoutError):

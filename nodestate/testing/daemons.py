@@ -185,7 +185,7 @@ class DaemonRun:
                 if self._endings and self._endings[-1].exit_code != 0:
                     self._testbed.cluster.free_locks()  # in real life, their TTL would end them
                     self._forget_requests()
-                self._program = self._testbed.start(self._tool.command)
+                self._program = self._testbed.start_tool(self._tool.command)
             if condition():
                 return True
             if now_s() > end_s:

@@ -7,9 +7,11 @@ its items), and no value that an error quotes.
 
 import re
 import zlib
+from http import HTTPStatus
 from typing import Final, NamedTuple
 
 from nodestate.client.messages import WARNING_HEADER
+from nodestate.errors import NodestateError
 from nodestate.testing.proxy import Exchange
 from nodestate.wire.problems import SHORTEST_BODIES
 
@@ -20,6 +22,7 @@ ERROR_CHARACTERS_MAX: Final = 200
 _INVALID: Final = (400, 405)
 _HEAD: Final = re.compile(rb"(?s)HTTP/1\.[01] (?!100)(\d{3}).*?\r\n\r\n")
 _WARNING: Final = re.compile(rf"(?im)^{WARNING_HEADER}: *(.*)\r")
+_NEED: Final = re.compile(r"(?im)^x-nodestate-need: *(.*)\r")
 _LENGTH: Final = re.compile(r"(?im)^content-length: *(\d+)")
 _PLAIN_TEXT: Final = re.compile(r"(?im)^content-type: *text/plain")
 _GZIPPED: Final = re.compile(r"(?im)^content-encoding: *gzip")
@@ -35,10 +38,20 @@ _PATH_WITH_PUBLIC_ID: Final = re.compile(
 )
 
 
+class DeniedError(NodestateError):
+    """The tool's token does not permit a request of a run without faults.
+
+    This is no `CannotJudgeError`, after which the search may go on in a plainer scene: a
+    capability that the tool needs only beside running work is missing all the same.
+    """
+
+
 class _Answer(NamedTuple):
     status: int
     warnings: list[str]
     error: str
+    need: str
+    """The capability that the token lacks, if the answer names one."""
 
 
 class Objections:
@@ -50,6 +63,7 @@ class Objections:
     def __init__(self) -> None:
         self._mistakes: dict[str, str] = {}
         self._refused_writes: dict[str, str] = {}
+        self._denials: dict[str, str] = {}
         self._has_written = False
 
     def follow(self, exchange: Exchange, *, is_write: bool) -> None:
@@ -75,10 +89,24 @@ class Objections:
             texts[OBJECTIONS_MAX:] = ["the servers objected to further requests"]
         return texts
 
+    def expect_no_denial(self) -> None:
+        """Raise `DeniedError` if a request got 403, whatever the tool has made of that."""
+        if self._denials:
+            lines = "".join(f"\n  {one}" for one in self._denials.values())
+            raise DeniedError(
+                f"without any fault, the servers deny the command permission:{lines}"
+            )
+
     def _note(self, exchange: Exchange, answer: _Answer, *, is_write: bool) -> None:
         for warning in answer.warnings:
-            _keep(self._mistakes, exchange, f"the warning: {warning}")
-        refusal = f"{answer.status}: {answer.error}".removesuffix(": ")
+            _keep(self._mistakes, exchange, f"got the warning: {warning}")
+        refusal = f"got {answer.status}: {answer.error}".removesuffix(": ")
+        if answer.status == HTTPStatus.FORBIDDEN:
+            _keep(
+                self._denials,
+                exchange,
+                f"needs {answer.need}" if answer.need else refusal,
+            )
         if answer.status in _INVALID:
             _keep(self._mistakes, exchange, refusal)
         elif is_write and answer.status >= 400:
@@ -87,12 +115,12 @@ class Objections:
             self._has_written = True
 
 
-def _keep(kept: dict[str, str], exchange: Exchange, got: str) -> None:
+def _keep(kept: dict[str, str], exchange: Exchange, predicate: str) -> None:
     if len(kept) > OBJECTIONS_MAX:
         return
     public = _PATH_WITH_PUBLIC_ID.match(exchange.path)
     shown = public[0] if public else ""
-    rest = _UUID.sub("<id>", f"{exchange.path.removeprefix(shown)} got {got}")
+    rest = _UUID.sub("<id>", f"{exchange.path.removeprefix(shown)} {predicate}")
     text = "".join(filter(str.isprintable, f"{exchange.method} {shown}{rest}"))
     kept.setdefault(_UUID.sub("", text), text)
 
@@ -103,7 +131,9 @@ def _answer_in(start: bytes, *, has_body: bool) -> _Answer | None:
     if found is None:
         return None
     head = found[0].decode("latin-1")
-    answer = _Answer(int(found[1]), _WARNING.findall(head), "")
+    answer = _Answer(
+        int(found[1]), _WARNING.findall(head), "", "".join(_NEED.findall(head))
+    )
     length = _LENGTH.search(head)
     if answer.status < 400 or not (has_body and length and _PLAIN_TEXT.search(head)):
         return answer

@@ -47,15 +47,16 @@ class OwnNode:
     def treatment_of(self, exchange: Exchange) -> RequestFault | None:
         """Return a `RequestFault` that makes the proxy act as the node's agent, if one is needed.
 
-        The proxy then answers `/v1/agent/self` itself, or adds the node's id to a request that an
-        agent would apply to its own node. `None` means that the request passes unchanged.
+        The proxy then answers `/v1/agent/self` itself, if the server permits the request, or adds
+        the node's id to a request that an agent would apply to its own node. `None` means that the
+        request passes unchanged.
         """
         if (exchange.method, exchange.path) == ("GET", SELF_PATH):
             body = msgspec.json.encode(self._agent).decode()
             if "pretty" in exchange.query:
                 body = msgspec.json.format(body, indent=4) + "\n"
             answer = plain_answer(200, body, {"Content-Type": "application/json"})
-            return RequestFault(is_forwarded=False, answer=answer)
+            return RequestFault(answer=answer, keeps_denial=True)
         if exchange.path not in _OF_AGENT or _ID_IN_QUERY.search(exchange.query):
             return None
 

@@ -65,6 +65,7 @@ class Program:
         self._began_s = now_s()
         self._output = bytearray()
         self._byte_count = 0
+        self._token = environment.get("NOMAD_TOKEN", "").encode()
         try:
             self._process = process = subprocess.Popen(  # noqa: S603  running the user's command is the purpose
                 words,
@@ -112,6 +113,8 @@ class Program:
         seconds = now_s() - self._began_s
         self._reading.join(OUTPUT_S_MAX)
         kept = bytes(self._output)
+        if self._token:  # reports quote the output, and `set -x` prints the token
+            kept = kept.replace(self._token, b"<token>")
         end = kept[-OUTPUT_BYTES_MAX:].decode(errors="replace").strip()
         if self._byte_count > PRINTED_BYTES_MAX:
             return Ran(exit_code, end, seconds, printed=None)

@@ -41,6 +41,7 @@ _EXPECT: Final = re.compile(rb"(?im)^expect:[ \t]*100-continue\r\n")
 _UPGRADE: Final = re.compile(rb"(?im)^upgrade:[ \t]*websocket")
 _KEY: Final = re.compile(rb"(?im)^idempotency-key:[ \t]*([!-~]{1,255})[ \t]*\r\n")
 _JSON: Final = re.compile(rb"(?im)^content-type:.*json")
+_TOKEN_IN_QUERY: Final = re.compile(r"(?i)([?&](?:x-nomad-)?token=)[^&]+")
 _BROKEN: Final = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
 
 
@@ -88,6 +89,8 @@ class RequestFault(ProxyFault):
     is_forwarded: bool = True
     answer: bytes | None = None
     """If set, this is sent in place of the server's answer, and the connection is then closed."""
+    keeps_denial: bool = False
+    """Whether a 403 of the server is sent in place of `answer`."""
     before_answer: Callable[[], Awaitable[None]] | None = None
     """A hook that is awaited once the server has handled the request."""
     before_head: Callable[[bytes], Awaitable[None]] | None = None
@@ -174,7 +177,8 @@ class Exchange:
 
     def text(self) -> str:
         answer = self.status or "no answer"
-        return f"{self.method} {self.path}{self.query} to {self.server}: {answer}"
+        query = _TOKEN_IN_QUERY.sub(r"\1<token>", self.query)
+        return f"{self.method} {self.path}{query} to {self.server}: {answer}"
 
 
 ChooseFault = Callable[[Exchange], Awaitable[RequestFault | None]]
@@ -402,7 +406,7 @@ class Passage:
             first = await answers.readline()
             if fault.before_answer is not None:
                 await fault.before_answer()
-            if fault.answer is None:
+            if fault.answer is None or (fault.keeps_denial and b" 403 " in first):
                 # The fault may have ended while the server waited.
                 is_shifted = is_shifted and self._proxy.shifts_indexes
                 if is_shifted or fault.before_head:

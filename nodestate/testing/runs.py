@@ -41,6 +41,7 @@ class Tool(NamedTuple):
     again: bool = False
     daemon: bool = False
     shutdown: bool = False
+    acl: bool = False
 
 
 class Played(NamedTuple):
@@ -217,7 +218,7 @@ class ScriptPlayer:
         )
         hint.start()
         try:
-            ran = testbed.run(tool.command, limit_s)
+            ran = testbed.start_tool(tool.command).finish(limit_s)
         finally:
             hint.cancel()
         self.on_long_run = lambda _: None  # the tool has ended once, so no more hints
@@ -254,7 +255,7 @@ class ScriptPlayer:
                 stack.callback(lambda: [one.finish() for one in others])
                 seen.run_meanwhile = run_other
                 limit_s += self._hold_s
-            program.set_result(testbed.start(tool.command))
+            program.set_result(testbed.start_tool(tool.command))
             ran = program.result().finish(limit_s)
             other = others[0].finish(CLEAN_S_MAX) if others else None
         ending = ran.ending
@@ -263,7 +264,7 @@ class ScriptPlayer:
         if is_restarted:
             call_count = len(testbed.stubs.calls)
             testbed.cluster.free_locks()  # in real life, their TTL would end them
-            ran = testbed.run(tool.command, limit_s)
+            ran = testbed.start_tool(tool.command).finish(limit_s)
             ending += f", then run again: {ran.ending}"
         return Played(
             ran, ending, is_restarted, other, first_start_call_count=call_count

@@ -215,13 +215,14 @@ def given_faults(  # noqa: PLR0913  all but the kinds are options
     servers: int = 3,
     settings: Mapping[str, Setting] | None = None,
     snapshot: Snapshot = None,
+    acl: bool = False,
     seed: int = 0,
     time_limit_s: float | timedelta = TIME_LIMIT_S,
     replay: Sequence[At] | None = None,
 ) -> Callable[[Test], Test]:
     """Run a test under many schedules of faults, each time on a new cluster.
 
-    The cluster is empty, or has the state of the file `snapshot`.
+    The cluster is empty, or has the state of the file `snapshot`. With `acl`, it has ACLs.
 
     The test takes the arguments `cluster` and `faults`, and runs its tool within `with faults:`.
     The test first runs without faults. Then it runs under as many schedules as `schedules` says: by
@@ -257,10 +258,11 @@ def given_faults(  # noqa: PLR0913  all but the kinds are options
                         servers,
                         settings=settings,
                         snapshot=snapshot,
+                        acl=acl,
                         seed=seed,
                         time_limit_s=time_limit_s,
                     )
-                elif snapshot is None and settings and settings.get("acl_enabled"):
+                elif not (snapshot or acl) and (settings or {}).get("acl_enabled"):
                     # Start a new cluster for each run: a rewind would need a token, and there is
                     # none.
                     empty = functools.partial(
@@ -268,7 +270,9 @@ def given_faults(  # noqa: PLR0913  all but the kinds are options
                     )
                 else:
                     shared = running.enter_context(
-                        running_cluster(servers, settings=settings, snapshot=snapshot)
+                        running_cluster(
+                            servers, settings=settings, snapshot=snapshot, acl=acl
+                        )
                     )
                     shared.checkpoint()
                     empty = functools.partial(_rewound, shared)

@@ -88,6 +88,13 @@ class Servers:
             self._start_unless_killed(name)
         await self._until_serving(self._names)
 
+    async def bootstrap(self) -> None:
+        """Make the client's token the first management token."""
+        # Servers refuse a token that they do not know yet, so use a client without one.
+        async with Client(self.healthy_urls()) as anonymous:
+            await anonymous.acl.bootstrap(self._token)
+        await self.catch_up()
+
     def _start_unless_killed(self, name: str) -> None:
         if not (self.processes[name].is_running or self._has(name, KILL)):
             with without_fork:

@@ -23,11 +23,12 @@ They include `TimeoutError`, which is an `OSError`.
 class SharedCluster:
     """A running cluster that tests use in turn; each finds it empty, or with a snapshot's state."""
 
-    def __init__(self, count: int, snapshot: Path | None) -> None:
+    def __init__(self, count: int, snapshot: Path | None, *, acl: bool = False) -> None:
         self.snapshot = snapshot
+        self.acl = acl
         with ExitStack() as stack:
             self.cluster = stack.enter_context(
-                running_cluster(count, snapshot=snapshot)
+                running_cluster(count, snapshot=snapshot, acl=acl)
             )
             if snapshot is None:
                 self.cluster.checkpoint()
@@ -86,13 +87,13 @@ class SharedClusters:
 
     def __init__(self) -> None:
         self._empty: dict[str, SharedCluster] = {}
-        self._with_snapshot: dict[str, SharedCluster] = {}
+        self._marked: dict[str, SharedCluster] = {}
         self._ready: set[str] = set()
         """The fixtures whose empty cluster was tidied for the present test."""
 
     def close(self) -> None:
         with ExitStack() as stack:
-            for shared in (*self._empty.values(), *self._with_snapshot.values()):
+            for shared in (*self._empty.values(), *self._marked.values()):
                 stack.callback(shared.close)
 
     @pytest.hookimpl(tryfirst=True)
@@ -112,16 +113,18 @@ class SharedClusters:
             self._empty[fixture].tidy()
         return self._empty[fixture]
 
-    def with_snapshot(self, fixture: str, snapshot: Path) -> SharedCluster:
-        """Return the fixture's cluster with the state of `snapshot`, reset or newly started.
+    def marked(
+        self, fixture: str, snapshot: Path | None, *, acl: bool
+    ) -> SharedCluster:
+        """Return the fixture's cluster for a test with marks, reset or newly started.
 
-        If the fixture has a cluster with another snapshot, that cluster is stopped.
+        If the fixture has a cluster for other marks, that cluster is stopped.
         """
-        shared = self._with_snapshot.get(fixture)
-        if shared is not None and shared.snapshot == snapshot:
+        shared = self._marked.get(fixture)
+        if shared is not None and (shared.snapshot, shared.acl) == (snapshot, acl):
             shared.tidy()
             return shared
         if shared is not None:
-            self._with_snapshot.pop(fixture).close()
-        self._with_snapshot[fixture] = SharedCluster(SERVER_COUNTS[fixture], snapshot)
-        return self._with_snapshot[fixture]
+            self._marked.pop(fixture).close()
+        self._marked[fixture] = SharedCluster(SERVER_COUNTS[fixture], snapshot, acl=acl)
+        return self._marked[fixture]

@@ -1,4 +1,4 @@
-"""Prepares the files of a test's servers, so that they begin with the state of a snapshot."""
+"""Prepares the files of a test's servers, which may have ACLs, or begin with a snapshot."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -18,12 +18,18 @@ def lay_out_from(
     count: int,
     settings: Mapping[str, Setting],
     ports: Sequence[int] = (),
+    *,
+    acl: bool = False,
 ) -> tuple[list[ServerFiles], Rehearsal | None]:
     """Write the configuration of `count` servers, and return their files and the loaded snapshot.
 
     With a snapshot, its state is also written into the first server's data directory. Without one,
     this is just `lay_out`, and the second result is `None`.
     """
+    if acl:
+        settings = {"acl_enabled": True, **settings}
+        if not settings["acl_enabled"]:
+            raise ValueError("acl=True contradicts the setting acl_enabled")
     if snapshot is None:
         # Without the setting, a test that restores a backup with tokens would be locked out.
         settings = {"acl_enabled": False, **settings}

@@ -92,6 +92,8 @@ class Testbed:
         self.stubs = Stubs(cluster, self._read)
         self.own_node: OwnNode | None = None
         self.simulated_ids: Sequence[str] = ()
+        self.policy_token = ""
+        """The token with the policy that `set_up` was given, if any; only the tool gets it."""
         self._fixed_port: FixedPort | None = None
         self._node_count = node_count
         self._folder = cluster.processes[0].files.directory / "files"
@@ -137,7 +139,7 @@ class Testbed:
         finally:
             self.cluster.run(port.close())
 
-    def set_up(self, words: Sequence[str]) -> None:
+    def set_up(self, words: Sequence[str], policy: str = "") -> None:
         self._add_nodes()
         if self.stubs.is_on_node:
             self._choose_own_node()
@@ -148,6 +150,8 @@ class Testbed:
             time.sleep(POLL_S)
             self.states.at_rest()
             self.cluster.retire_absent_agents()
+        if policy:
+            self.policy_token = self.cluster.token_for(policy)
         self.cluster.checkpoint()
 
     def _choose_own_node(self) -> None:
@@ -210,6 +214,11 @@ class Testbed:
 
     def run(self, words: Sequence[str], limit_s: float, **variables: str) -> Ran:
         return self.start(words, **variables).finish(limit_s)
+
+    def start_tool(self, words: Sequence[str]) -> Program:
+        """Start the tool under test, with the token of its policy if it has one."""
+        own = {"NOMAD_TOKEN": self.policy_token} if self.policy_token else {}
+        return self.start(words, **own)
 
     def start(
         self, words: Sequence[str], address: str = "", **variables: str
@@ -332,7 +341,10 @@ def _job_for(node_id: str) -> dict[str, Any]:
 
 @contextmanager
 def running_testbed(
-    node_count: int, snapshot: Snapshot, environment: Mapping[str, str]
+    node_count: int,
+    snapshot: Snapshot,
+    environment: Mapping[str, str],
+    acl: bool = False,
 ) -> Iterator[Testbed]:
     # Check first: on a full disk, a server would exit without being able to log why.
     if shutil.disk_usage(folder := tempfile.gettempdir()).free < FREE_BYTES_MIN:
@@ -343,6 +355,7 @@ def running_testbed(
             SERVERS,
             settings=SETTINGS,
             snapshot=snapshot,
+            acl=acl,
             purged_nodes_rejoin=False,
         ) as cluster,
     ):

@@ -120,7 +120,7 @@ class Bed:
 
     # What the search uses
 
-    def set_up(self, words):
+    def set_up(self, words, policy=""):
         pass
 
     def stubbing(self, names, *, is_on_node):
@@ -193,6 +193,9 @@ class Bed:
     def start(self, words, address="", **variables):
         self.run_count += not (address or variables)  # only the check gets variables
         return _Program(self, self.named.get(words[0], words[0]), address, variables)
+
+    def start_tool(self, words):
+        return self.start(words)
 
     def run(self, words, limit_s, **variables):
         return self.start(words, **variables).finish(limit_s)

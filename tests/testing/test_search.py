@@ -59,7 +59,7 @@ def testbed():
 @pytest.fixture
 def search_by_cli(testbed, monkeypatch):
     """Run `nodestate test` on the module's cluster: one of its own takes seconds to start."""
-    monkeypatch.setattr(testbed, "set_up", lambda _: None)
+    monkeypatch.setattr(testbed, "set_up", lambda *_: None)
     monkeypatch.setattr(
         "nodestate.testing.testbed.running_testbed", lambda *_: nullcontext(testbed)
     )

@@ -36,6 +36,9 @@ _HEADINGS: Final = {
     "warning": "Warning, which -strict counts: ",
     "unrepeated": "Once in two tries, so no finding: ",
 }
+_REPLAYED_FLAGS: Final = (
+    "setup", "check", "nodes", "snapshot", "policy", "timeout", "meanwhile", "port",
+)  # fmt: skip
 _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 
 
@@ -147,10 +150,10 @@ def _details(session: Session, result: Result) -> str:
 
 def _replay_line(session: Session, result: Result) -> str:
     words = ["nodestate", "test", "-replay", result.trial.name]
-    for flag in ("setup", "check", "nodes", "snapshot", "timeout", "meanwhile", "port"):
+    for flag in _REPLAYED_FLAGS:
         if (value := getattr(session.args, flag)) is not None:
             words += f"-{flag}", str(value)
-    switches = "again", "daemon", "shutdown" if session.args.shutdown else "self"
+    switches = "acl", "again", "daemon", "shutdown" if session.args.shutdown else "self"
     words += [f"-{one}" for one in switches if getattr(session.args, one)]
     if stubs := stub_names(session):
         words += "-stub", ",".join(stubs)

@@ -25,9 +25,11 @@ from nodestate.cli.session import (
     Session,
     command,
     duration_flag,
+    error_prefix,
 )
 from nodestate.cli.terminal import bar, counted
 from nodestate.clock import SystemClock
+lazy from nodestate.acl.policies import parse_policy
 lazy from nodestate.testing import control, fixed_port, runs, search, testbed
 lazy from nodestate.testing.search import Result, Search
 lazy from nodestate.testing.stubs import ON_NODE_STUBS
@@ -81,6 +83,8 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
         Flag("check", "<command>", "run after each run; its failure is a finding"),
         Flag("nodes", "<n>", f"simulated nodes (default {NODES_DEFAULT}, or 0 with -snapshot)", kind=int),
         Flag("snapshot", "<file>", "begin with this state, of Nomad or nodestate"),
+        switch("acl", "the servers have ACLs, and NOMAD_TOKEN has a management token"),
+        Flag("policy", "<file>", "the command's token has only this ACL policy; implies -acl"),
         repeated("stub", "stand in for these programs, such as ssh,aws, and judge their calls; sleep is shortened"),
         switch("self", "the command runs on the first node; stubs reboot, shutdown, poweroff, halt, systemctl, service and sudo, but any other program, and a full path, runs for real"),
         switch("shutdown", "the command's exit takes its node down, so no work may run there by then; implies -self"),
@@ -104,6 +108,8 @@ def _test(session: Session) -> int:
     args, console = session.args, session.console
     _check_flags(session, control.NODES_MAX)
     args.self = args.self or args.shutdown
+    policy = _policy(session)
+    args.acl = args.acl or bool(policy)
     setup, stubs = _words(session, "setup"), stub_names(session)
     tool = runs.Tool(
         command=args.program,
@@ -113,6 +119,7 @@ def _test(session: Session) -> int:
         again=args.again,
         daemon=args.daemon,
         shutdown=args.shutdown,
+        acl=args.acl,
     )
     only = _replayed(session)
     named = args.faults.split(",") if args.faults else []
@@ -131,11 +138,13 @@ def _test(session: Session) -> int:
     with (
         ending_junit_stream(session),
         _orderly_end(),
-        testbed.running_testbed(node_count, args.snapshot, session.environment) as bed,
+        testbed.running_testbed(
+            node_count, args.snapshot, session.environment, args.acl
+        ) as bed,
         bed.stubbing(stubs, is_on_node=args.self),
         nullcontext() if port is None else bed.listening_at(port),
     ):
-        bed.set_up(setup)
+        bed.set_up(setup, policy)
         if args.serve:
             console.progress("")
             asyncio.run(control.serve(bed, parent_pid, console.output))
@@ -201,6 +210,18 @@ def _check_flags(session: Session, nodes_max: int) -> None:
             "The command has the address of your own cluster in it, and was not run",
             hint="let the command read the variable: sh -c 'curl \"$NOMAD_ADDR/…\"'; or, for an address on loopback, give -port",
         )
+
+
+def _policy(session: Session) -> str:
+    """Return the rules in the file of `-policy`, or "" without that flag."""
+    path = session.args.policy
+    if path is None:
+        return ""
+    with error_prefix("-policy"):
+        rules = session.read_text(path)
+    with error_prefix(f"-policy: {path}"):
+        parse_policy(rules, is_new=True)
+    return rules
 
 
 def _is_named(address: str, text: str) -> bool:

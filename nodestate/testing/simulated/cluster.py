@@ -66,6 +66,7 @@ def simulated_cluster(
     *,
     settings: Mapping[str, Setting] | None = None,
     snapshot: Snapshot = None,
+    acl: bool = False,
     seed: int = 0,
     time_limit_s: float | timedelta = TIME_LIMIT_S,
 ) -> Iterator[Cluster]:
@@ -83,14 +84,21 @@ def simulated_cluster(
     ports = _ports(3 * count)
     with bypassing_proxies(), tempfile.TemporaryDirectory(prefix="nodestate-") as name:
         laid_out, rehearsal = lay_out_from(
-            snapshot, Path(name), count, {**SETTINGS, **(settings or {})}, ports[count:]
+            snapshot,
+            Path(name),
+            count,
+            {**SETTINGS, **(settings or {})},
+            ports[count:],
+            acl=acl,
         )
         processes = [
             SimulatedProcess(files, f"{HOST}:{port}", loop, rng)
             for files, port in zip(laid_out, ports[:count], strict=True)
         ]
         with _logging_to(processes), Driver(loop, ports, time_limit_s).installed(seed):
-            cluster = Cluster(processes, Path(name), poll_s=POLL_S, rehearsal=rehearsal)
+            cluster = Cluster(
+                processes, Path(name), poll_s=POLL_S, rehearsal=rehearsal, acl=acl
+            )
             cluster.start()
             with leading_to(cluster.urls, cluster.token):
                 yield cluster
