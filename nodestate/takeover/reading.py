@@ -59,6 +59,7 @@ def read_snapshot(
     identity: Path | None = None,
     now_ns: int = 0,
     opens_variables: bool = True,
+    index_margin: int = INDEX_MARGIN,
     progress: Progress = lambda *_: None,
 ) -> Imported:
     """Read and check a snapshot file; raises `SnapshotError` if it cannot be imported.
@@ -67,7 +68,8 @@ def read_snapshot(
     either. `identity` is the file of a private key that decrypts the root keys in a backup;
     `TextError` is raised if it does not. For a snapshot of nodestate, `now_ns` raises the indexes
     that agents are shown, so that they obey the new cluster however old the snapshot is. Without
-    `opens_variables`, variables stay encrypted as in the file, and are not reported as lost.
+    `opens_variables`, variables stay encrypted as in the file, and are not reported as lost. The new
+    log begins `index_margin` above the index of a snapshot of nodestate.
     """
     try:
         # Without O_NONBLOCK, opening a named pipe would wait for its writer.
@@ -84,6 +86,7 @@ def read_snapshot(
                     now_ns,
                     progress,
                     opens_variables=opens_variables,
+                    index_margin=index_margin,
                 )
             if identity is not None:
                 raise SnapshotError("only a backup of nodestate has sealed keys")
@@ -118,6 +121,7 @@ def _read_own(
     progress: Progress,
     *,
     opens_variables: bool,
+    index_margin: int,
 ) -> Imported:
     keys = {} if keystore is None else read_keyring(keystore)
     scanner, loader = SnapshotScanner(), StateLoader()
@@ -134,7 +138,7 @@ def _read_own(
         keys |= ciphers_in(unseal(meta.sealed_keys or b"", identity))
     elif meta.sealed_keys:
         advice = "give the private key of the backup with -identity"
-    index = _first_index(meta.index)
+    index = _first_index(meta.index, index_margin)
     machine.apply(
         state,
         index,
@@ -160,10 +164,10 @@ def _read_own(
     return Imported(state, index, tuple(keys.values()), report)
 
 
-def _first_index(snapshot_index: int) -> int:
+def _first_index(snapshot_index: int, margin: int = INDEX_MARGIN) -> int:
     if not 0 < snapshot_index < INDEX_MAX:
         raise SnapshotError(f"it has the index {snapshot_index}")
-    return snapshot_index + INDEX_MARGIN
+    return snapshot_index + margin
 
 
 def _begin_at(state: State, index: int, agent_index_offset: int) -> None:

@@ -66,11 +66,14 @@ class Rehearsal(NamedTuple):
         return self.secret.reveal() if self.settings["acl_enabled"] else ""
 
     def seed(self, config_path: Path, data_dir: Path) -> None:
-        """Write the first server's data directory; safe to call while an event loop is running."""
-        config = load_config(config_path, {}, {"data_dir": str(data_dir)})
-        with ThreadPoolExecutor(1) as thread:
-            seeding = seed_directory(config, self.imported)
-            thread.submit(ResolvingLoop.run, seeding).result()
+        seed_server(config_path, data_dir, self.imported)
+
+
+def seed_server(config_path: Path, data_dir: Path, imported: Imported) -> None:
+    """Write the first server's data directory; safe to call while an event loop is running."""
+    config = load_config(config_path, {}, {"data_dir": str(data_dir)})
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(ResolvingLoop.run, seed_directory(config, imported)).result()
 
 
 def read_rehearsal(

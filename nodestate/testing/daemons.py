@@ -17,7 +17,7 @@ from typing import Final
 from nodestate.testing.end_states import Expectation
 from nodestate.testing.programs import Program, Ran, now_s
 from nodestate.testing.proxy import Exchange
-from nodestate.testing.runs import HOLD_S_MAX, Played, Tool, run_check
+from nodestate.testing.runs import EARLIER_S_MAX, HOLD_S_MAX, Played, Tool, run_check
 from nodestate.testing.stubs import as_records
 from nodestate.testing.survivors import mistreated
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
@@ -76,6 +76,8 @@ class DaemonRun:
         overtime_s = 0.0
         try:
             seen.begin(limit_s)
+            if seen.replaces_cluster:
+                self._run_on_earlier_cluster(limit_s)
             self._until(self._is_at_rest, limit_s)
             if self._tool.meanwhile and seen.exchanges:
                 other = self._run_other()
@@ -105,6 +107,13 @@ class DaemonRun:
         return Played(
             ran, ending, is_restarted, other, self._other_write_count, overtime_s
         )
+
+    def _run_on_earlier_cluster(self, limit_s: float) -> None:
+        with self._testbed.earlier_cluster():
+            self._until(self._is_at_rest, min(limit_s, EARLIER_S_MAX))
+            self._stop()
+        self._recent = []  # or the next start would seem to be at rest before its first request
+        self._forget_requests()
 
     def _run_other(self) -> Ran:
         """Run `-meanwhile` to its end, and let its writes through one at a time."""

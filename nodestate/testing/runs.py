@@ -21,6 +21,8 @@ The two commands are the tool under test and the command in `-meanwhile`.
 
 There must be a limit: `-meanwhile` may itself wait for a lock that the delayed tool holds.
 """
+EARLIER_S_MAX: Final = 30.0
+"""How long the tool may work on the earlier cluster, under the fault `new_cluster`."""
 HINT_AFTER_S: Final = 15.0
 EXIT_CODE_VARIABLE: Final = "NODESTATE_TEST_EXIT_CODE"
 
@@ -249,6 +251,8 @@ class ScriptPlayer:
 
         seen.crash_tool = crash
         seen.begin(limit_s)
+        if seen.replaces_cluster:
+            return self._play_on_two_clusters(limit_s)
         with ExitStack() as stack:
             if seen.runs_meanwhile:
                 address = stack.enter_context(testbed.other_proxy("leader")).url
@@ -269,3 +273,14 @@ class ScriptPlayer:
         return Played(
             ran, ending, is_restarted, other, first_start_call_count=call_count
         )
+
+    def _play_on_two_clusters(self, limit_s: float) -> Played:
+        testbed, command = self._testbed, self._tool.command
+        with testbed.earlier_cluster():
+            # The result does not count: the command line may name a node that is not there.
+            testbed.start_tool(command).finish(min(limit_s, EARLIER_S_MAX))
+        call_count = len(testbed.stubs.calls)
+        ran = testbed.start_tool(command).finish(limit_s)
+        # A tool may refuse to go on with another cluster's files, and then owes no end state.
+        is_restarted = ran.exit_code == 0
+        return Played(ran, ran.ending, is_restarted, first_start_call_count=call_count)

@@ -5,8 +5,8 @@ except `Servers.read`, run on the event loop of the proxies.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, contextmanager, suppress
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from nodestate.client import ONCE, Client, SyncClient
 from nodestate.client.messages import Repeat, Request
+from nodestate.config.settings import split_address
 from nodestate.errors import NodestateError
 from nodestate.local.faults import (
     FOLLOWER,
@@ -103,6 +104,18 @@ class Servers:
     async def close(self) -> None:
         for proxy in self.proxies.values():
             await proxy.close()
+
+    @contextmanager
+    def forwarding_to(self, address: str) -> Iterator[None]:
+        """In the block, let all proxies pass new connections to the server at `host:port`."""
+        before = {proxy: proxy.back for proxy in self.proxies.values()}
+        for proxy in before:
+            proxy.back = split_address(address)
+        try:
+            yield
+        finally:
+            for proxy, back in before.items():
+                proxy.back = back
 
     async def find(self, which: str, *, but: str = "") -> ServerProcess:
         """Return the server that `which` names: `"leader"`, `"follower"`, a name or a URL.

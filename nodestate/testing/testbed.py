@@ -19,6 +19,7 @@ from nodestate.system.tool_environment import (
 )
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
+from nodestate.testing.earlier_cluster import NAME_PREFIX, leading_to_earlier
 from nodestate.testing.end_states import Json, StateReader
 from nodestate.testing.faults import FaultProxy
 from nodestate.testing.fixed_port import FixedPort
@@ -229,6 +230,19 @@ class Testbed:
         not safe to call from that loop.
         """
         return Program(words, self._environment | self._addresses(address) | variables)
+
+    @contextmanager
+    def earlier_cluster(self) -> Iterator[None]:
+        """In the block, let the tool reach another cluster, for the fault `new_cluster`."""
+        with leading_to_earlier(self.cluster, SPEED, NODE_MARK):
+            yield
+        # Drop the calls for the earlier cluster's nodes, and judge no call by the work on the usual
+        # nodes. The other calls stay, since a tool may remember that it has made them.
+        self.stubs.calls = [
+            one._replace(busy_nodes=[])
+            for one in self.stubs.calls
+            if NAME_PREFIX not in one.text
+        ]
 
     def other_proxy(self, role: str) -> FaultProxy:
         """Return a new proxy, which no fault hits, for the `"leader"` or a `"follower"`."""

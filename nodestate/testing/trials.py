@@ -40,6 +40,7 @@ LATE_S: Final = 3.0
 LATEST_REQUESTS_MAX: Final = 20
 """How many of a tool's latest requests are kept, to show what a hanging tool repeats."""
 ELECTION_S: Final = 2.0
+NEW_CLUSTER_S: Final = 5.0
 RETRY_S: Final = 0.5
 
 _ONLY_ASKS: Final = re.compile(
@@ -134,6 +135,8 @@ class Injector:
     follower may lag behind the tool's writes."""
     runs_meanwhile: ClassVar[bool] = False
     """Whether the fault runs `-meanwhile` in the middle of a script's run."""
+    replaces_cluster: ClassVar[bool] = False
+    """Whether the tool runs against another cluster first, and is stopped before its usual run."""
     lag_s: ClassVar[float] = 0.0
     """How much longer than usual a daemon must be quiet to count as at rest, because the fault
     delays the answers that tell it of changes."""
@@ -484,6 +487,14 @@ class _Closed(Injector):
             self.hit = self._text.format(node.name)
 
 
+class _NewCluster(Injector):
+    replaces_cluster = True
+
+    @override
+    def begin(self, limit_s: float) -> None:
+        self.hit = self._text
+
+
 class _Late(Injector):
     """Holds back each answer that tells a blocking query of a change.
 
@@ -605,6 +616,10 @@ def _each_meanwhile_write(fault: str, clean: CleanRuns) -> list[Trial]:
     return [Trial(fault, number + 1) for number in range(clean.meanwhile_write_count)]
 
 
+def _once(fault: str, _: CleanRuns) -> list[Trial]:
+    return [Trial(fault, 1)]
+
+
 def _once_if_drained(fault: str, clean: CleanRuns) -> list[Trial]:
     return [Trial(fault, 1)] if clean.has_drained else []
 
@@ -689,6 +704,13 @@ class Needs(NamedTuple):
     """The words that complete the error message `The fault "…" needs …`."""
     flags: tuple[str, ...] = ()
     without: tuple[str, ...] = ()
+    one_of: tuple[str, ...] = ()
+
+    def are_met(self, given: set[str]) -> bool:
+        has_one = not (self.one_of and given.isdisjoint(self.one_of))
+        return (
+            has_one and given.issuperset(self.flags) and given.isdisjoint(self.without)
+        )
 
 
 _DAEMON: Final = Needs("-daemon and -meanwhile", ("daemon", "meanwhile"))
@@ -782,6 +804,13 @@ FAULTS: Final = {
         _Down,
         _each_meanwhile_write,
         needs=Needs("-daemon, -meanwhile and -again", ("daemon", "meanwhile", "again")),
+    ),
+    "new_cluster": Fault(
+        "the command was stopped, and started again against a new cluster",
+        _NewCluster,
+        _once,
+        delay_s=lambda _: NEW_CLUSTER_S,
+        needs=Needs("-daemon or -again", one_of=("daemon", "again")),
     ),
     "stale": Fault(
         "a stale read got its first answer again", _Stale, _once_if_stale, needs=_DAEMON

@@ -50,6 +50,7 @@ WITH_NODESTATE = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         ("-faults stale -meanwhile true -- true", "needs -daemon and -meanwhile"),
         ("-faults down -daemon -meanwhile true -- true", "-meanwhile and -again"),
         ("-faults down -again -- true", "needs -daemon, -meanwhile and -again"),
+        ("-faults new_cluster -- true", "needs -daemon or -again"),
         ("-stub /usr/bin/ssh -- true", 'without a folder, not "/usr/bin/ssh"'),
         ("-stub ssh, -- true", 'without a folder, not ""'),
         ("-serve -stub ssh", "-serve takes no command, nor"),

@@ -119,13 +119,13 @@ def _lines(
     if left:
         yield "\nLeft behind by runs in which the command exited with an error:"
         yield from (f"  {text} ({', '.join(names)})" for text, names in left.items())
-    # The faults that need `-again` kill the command themselves.
+    # These faults stop the command themselves.
     restarted = [
         one.trial.name
         for one in results
         if one.is_restarted
         and one.verdict == "passed"
-        and one.trial.fault not in ("crash", "down")
+        and one.trial.fault not in ("crash", "down", "new_cluster")
     ]
     if restarted:
         yield f"\nPassed only at a second start: {', '.join(restarted)}"

@@ -249,11 +249,7 @@ def _words(session: Session, flag: str) -> list[str]:
 def _faults(session: Session, named: Sequence[str]) -> list[str]:
     """Return the faults in `named`; if it is empty or has "all", every fault the flags allow."""
     given = {flag for flag, value in vars(session.args).items() if value}
-    allowed = [
-        name
-        for name, fault in FAULTS.items()
-        if given.issuperset(fault.needs.flags) and given.isdisjoint(fault.needs.without)
-    ]
+    allowed = [name for name, fault in FAULTS.items() if fault.needs.are_met(given)]
     for name in named:
         if name == "all":
             continue
