@@ -91,7 +91,7 @@ def _replace(during: Mapping[str, str | None]) -> Callable[[], None]:
     before = {name: os.environ.get(name) for name in during}
     for name, value in during.items():
         _set(name, value)
-    # multiprocessing passes its `_config` on to every process that it starts, and has no public hook.
+    # multiprocessing passes `_config` on to every process that it starts; it has no public hook.
     config = multiprocessing.current_process()._config  # type: ignore[attr-defined]  # noqa: SLF001
     carried = config.setdefault(__name__, _CarriedVariables({}))
     carried.names |= OF_ANOTHER_CLUSTER | during.keys()

@@ -68,8 +68,8 @@ def read_snapshot(
     either. `identity` is the file of a private key that decrypts the root keys in a backup;
     `TextError` is raised if it does not. For a snapshot of nodestate, `now_ns` raises the indexes
     that agents are shown, so that they obey the new cluster however old the snapshot is. Without
-    `opens_variables`, variables stay encrypted as in the file, and are not reported as lost. The new
-    log begins `index_margin` above the index of a snapshot of nodestate.
+    `opens_variables`, variables stay encrypted as in the file, and are not reported as lost. The
+    new log begins `index_margin` above the index of a snapshot of nodestate.
     """
     try:
         # Without O_NONBLOCK, opening a named pipe would wait for its writer.

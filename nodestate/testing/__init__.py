@@ -30,6 +30,7 @@ and `daemons` for a tool that does not. Words such as `-meanwhile` are flags of 
   with work is *busy*. An ineligible node is *closed*, and an eligible one is *open*.
 - A *scene* is what the search adds to the user's set-up: a task on a node, or a stub of `sleep`
   that really waits. The *plain* scene adds nothing.
+- The *earlier cluster* is a second one, which the tool meets first under the fault `new_cluster`.
 - The *own node* is the simulated node on which the tool seems to run, with `-self` (`own_node`).
 """
 

@@ -270,8 +270,8 @@ class Cluster(HttpFaults):
     def every_state(self, *, token: str = "") -> list[list[Node]]:
         """Return a list of all nodes for each log entry that changed a node, oldest first.
 
-        The history begins at the last `rewind`; with a fixture, that is the start of the test. A test
-        that has bootstrapped the ACLs by itself passes a `token` that may read nodes.
+        The history begins at the last `rewind`; with a fixture, that is the start of the test. A
+        test that has bootstrapped the ACLs by itself passes a `token` that may read nodes.
         """
         urls = self.servers.healthy_urls()
         return self.client.run(
@@ -369,7 +369,7 @@ class Cluster(HttpFaults):
         """
         if not self.token:
             raise RuntimeError(
-                "the cluster has no management token: give acl=True, the mark nodestate_acl, or -acl"
+                "there is no management token: give acl=True, the mark nodestate_acl, or -acl"
             )
         name = f"test-{sha256(policy.encode()).hexdigest()[:8]}"
         self.client.acl.put_policy(name, policy)

@@ -36,9 +36,9 @@ def leading_to_earlier(
     That cluster has the state of `usual`, with its tokens, but other nodes. They have `mark` as
     their `Meta` and `Links`, and their tasks run at `speed`.
 
-    Each index of the earlier cluster's nodes is above the usual cluster's last change, and after the
-    block the usual cluster's log is the longer one. A stream from such an index thus begins without
-    a gap, and shows none of the usual nodes.
+    Each index of the earlier cluster's nodes is above the usual cluster's last change, and after
+    the block the usual cluster's log is the longer one. A stream from such an index thus begins
+    without a gap, and shows none of the usual nodes.
     """
     (region,) = usual.client.status.regions()
     settings: dict[str, Setting] = {"acl_enabled": bool(usual.token), "region": region}

@@ -4,7 +4,7 @@ The programs that it runs are Python functions, which take the `Bed` and return 
 """
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
 from nodestate.testing.power_commands import machine_ended_by
@@ -186,6 +186,11 @@ class Bed:
         pass
 
     begin = end = catch_up = find
+
+    @contextmanager
+    def earlier_cluster(self):
+        yield
+        self.reset(self.scene)
 
     def other_proxy(self, role):
         return nullcontext(SimpleNamespace(url="other"))

@@ -122,7 +122,7 @@ def test_json_and_junit_tell_a_warning_from_a_finding(search, tmp_path):
     [
         ("", []),
         ("-faults all", []),
-        ("-again", ["crash"]),
+        ("-again", ["crash", "new_cluster"]),
         ("-meanwhile true", ["meanwhile"]),
     ],
 )
