@@ -54,7 +54,11 @@ def check_entry(
         # run on.
         up_count = sum(
             (_serves(before, one) and _stays(after.allocations[one.id]))
-            or (is_repair and _is_outdated(after.allocations[one.id], job))
+            or (
+                is_repair
+                and one.job_version < job.version
+                and _is_left(after.allocations[one.id])
+            )
             for one in before.allocations_of(key)
             if one.task_group == name
         )
@@ -89,13 +93,12 @@ def _stays(allocation: Allocation) -> bool:
     return not (allocation.is_terminal or allocation.is_migrating)
 
 
-def _is_outdated(allocation: Allocation, job: Job) -> bool:
-    """Say whether an allocation of an older version has yet to be replaced; it may have failed."""
+def _is_left(allocation: Allocation) -> bool:
+    """Say whether an allocation has yet to be replaced; it may have failed."""
     awaits_rescheduling = allocation.client_status == FAILED and not (
         allocation.is_server_terminal or allocation.next_allocation
     )
-    is_left = _stays(allocation) or awaits_rescheduling
-    return is_left and allocation.job_version < job.version
+    return _stays(allocation) or awaits_rescheduling
 
 
 def _has_failing_checks(allocation: Allocation) -> bool:
