@@ -10,7 +10,7 @@ from nodestate.client.connections import Stream
 from nodestate.client.decoding import decode_answer
 from nodestate.client.lookout import Lookout, ServerLeftError
 from nodestate.client.messages import Repeat, Reply, Request, differ, path_of
-from nodestate.client.reads import nonempty_strings
+from nodestate.client.reads import check_strings, nonempty_strings
 from nodestate.client.transport import PAUSE_S_MIN, Part, Transport
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.wire.events import EventsStreamed, GapShown
@@ -48,6 +48,7 @@ class Events(Part):
         cluster it gives a gap. A bare log `index` to start at does not. `details` adds time, caller
         and reason to each entry, and the previous state to node events.
         """
+        check_strings("topics", topics)
         if not isinstance(after, str):
             raise TypeError(f"after={after!r}: expected the text of a `position`")
         if after and index:

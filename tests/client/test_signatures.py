@@ -22,7 +22,7 @@ VARIADIC = [
     name
     for name, signature in METHODS.items()
     for one in signature.parameters.values()
-    if one.kind is one.VAR_POSITIONAL and name != "events.stream"
+    if one.kind is one.VAR_POSITIONAL
 ]
 
 
