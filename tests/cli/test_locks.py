@@ -59,6 +59,21 @@ async def test_var_lock_passes_the_lock_index_to_its_command_and_returns_its_exi
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
+    ("flag", "words", "code"),
+    [
+        ("", ["test", "old logs", "=", "old logs"], 0),
+        ("", ["exit 3"], 3),
+        ("-shell", ["true", "&&", "exit", "3"], 3),
+    ],
+)
+async def test_var_lock_gives_a_shell_only_one_word_unless_asked(
+    var, flag, words, code
+):
+    assert (await var("lock", f"{LONG} {flag} a", *words)).code == code
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
     ("words", "code"), [(["sh", "-c", "kill -PIPE $$"], 141), (["exit 3"], 127)]
 )
 async def test_var_lock_with_shell_false_runs_the_command_without_a_shell(

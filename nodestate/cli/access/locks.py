@@ -64,7 +64,8 @@ def _arguments(
         raise session.refuse("This command takes a <path> or a @file, and a <command>")
     if words[0].startswith("-"):
         raise session.refuse(f"Flags go before the path: {words[0]}")
-    if session.args.shell is not False:
+    # Joining several words would let the shell split them anew: `rm "old logs"`.
+    if len(words) == 1 if session.args.shell is None else session.args.shell:
         words = [session.environment.get("SHELL") or "/bin/sh", "-c", " ".join(words)]
     return path or read.path, read, words
 
@@ -87,7 +88,9 @@ def _arguments(
             kind=int,
         ),
         duration("backoff", "the pause between attempts (default 1s)"),
-        boolean("shell", "run the words as one line of $SHELL; on unless =false"),
+        boolean(
+            "shell", "join the words into one line of $SHELL; the default for one word"
+        ),
         switch("verbose", "say when the lock is acquired and released"),
     ],
     program="last",
