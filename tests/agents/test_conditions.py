@@ -268,25 +268,12 @@ async def test_a_check_that_times_out_is_cancelled_and_run_again(site):
     assert [one.healthy for one in site.writes] == [False, True]
 
 
-async def test_a_warning_shows_on_a_condition_that_stays_healthy(site):
-    warm, shown = Verdict(None, "warning: 71 C"), Verdict(True, "warning: 71 C")
-
-    async with site.running(flip_count=2):
-        assert await site.sees(HEALTHY, warm) == []
-        assert await site.sees(warm, Verdict(None, "warning: 72 C")) == [shown]
-        await site.clock.step(COMPARE_EVERY_S)
-        assert await site.sees(HEALTHY, HEALTHY) == [shown, HEALTHY]
-        assert await site.sees(FULL, FULL, warm, warm) == [shown, HEALTHY, FULL]
-
-
 @pytest.mark.parametrize(
     ("source", "healthy"), [(SOURCE, False), ("operator", False), ("operator", True)]
 )
-async def test_a_warning_overwrites_neither_a_fault_nor_another_sources_condition(
-    site, source, healthy
-):
+async def test_an_undecided_check_changes_no_condition(site, source, healthy):
     site.store(source=source, healthy=healthy)
-    site.verdict = Verdict(None, "warning: 71 C")
+    site.verdict = Verdict(None, "Input/output error")
 
     async with site.running():
         assert await site.sees(site.verdict) == []

@@ -153,9 +153,9 @@ async def test_a_hung_disk_check_runs_in_a_daemon_thread(monkeypatch, tmp_path):
     ("command", "verdict"),
     [
         ("cat; echo fine", HEALTHY),
-        ("echo warm; exit 1", (None, "warning: warm")),
+        ("echo warm; exit 1", (False, "warm")),
         ("echo oh >&2; printf 'a\\033\\377 | t=9\\nb'; exit 2", (False, "a \ufffd")),
-        ("exit 3", (None, "unknown: the check ended with exit code 3")),
+        ("exit 3", (False, "the check ended with exit code 3")),
         ("echo oh >&2; exit 127", (False, "oh")),
         ("kill -9 $$", (False, "the check ended with signal 9")),
         ("head -c 999999 /dev/zero | tr '\\0' x; exit 2", (False, "x" * 256)),

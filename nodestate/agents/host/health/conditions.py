@@ -34,7 +34,7 @@ log = structlog.get_logger()
 
 
 class Conditions:
-    """Runs the node's checks, and reports faults, recoveries and warnings to the servers."""
+    """Runs the node's checks, and reports faults and recoveries to the servers."""
 
     def __init__(
         self,
@@ -51,7 +51,6 @@ class Conditions:
         self._servers = servers.apart()
         self._verdicts: dict[str, Verdict] = {}
         self._latest: dict[str, Verdict] = {}
-        self._warnings: dict[str, str] = {}
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -93,11 +92,6 @@ class Conditions:
                         self._decide(name, verdict)
                 elif verdict.message and not is_repeat:
                     log.warning("check undecided", check=name, message=verdict.message)
-                if count == check.flip_count:
-                    warning = verdict.message if verdict.healthy is None else ""
-                    if warning != self._warnings.get(name, ""):
-                        self._warnings[name] = warning
-                        self._changed.set()
                 await self._clock.sleep(check.interval_s)
         finally:
             if running is not None and not running.done():
@@ -173,12 +167,7 @@ class Conditions:
                 await link.clear_condition(self._node, name)
         for name in self._checks:
             verdict = self._verdicts.get(name, UNDECIDED)
-            stored, warning = known.get(name), self._warnings.get(name)
-            # A warning does not end a fault, not even a fault that an earlier agent has reported.
-            is_sound = verdict.healthy is not False and (not stored or stored.healthy)
-            if warning and is_sound:
-                verdict = Verdict(True, warning)
-            if verdict.healthy is None or not _is_news(verdict, stored):
+            if verdict.healthy is None or not _is_news(verdict, known.get(name)):
                 continue
             try:
                 await link.set_condition(
@@ -198,7 +187,7 @@ def _is_news(verdict: Verdict, known: Condition | None) -> bool:
     A fault that another source has reported is left for that source to end.
     """
     if known is None:
-        return not verdict.healthy or bool(verdict.message)
+        return not verdict.healthy
     if known.source == SOURCE:
         return verdict != (known.healthy, known.message)
     return not (verdict.healthy or known.status is ConditionStatus.UNHEALTHY)

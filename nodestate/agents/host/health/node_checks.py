@@ -25,8 +25,6 @@ MIB: Final = 1 << 20
 PRESSURE_FILE: Final = Path("/proc/pressure/memory")
 OUTPUT_BYTES_MAX: Final = 4096
 SHOWN_CHARACTERS_MAX: Final = 256
-_NO_VERDICT: Final = {1: "warning", 3: "unknown"}
-"""The exit codes with which a Nagios plugin says neither "healthy" nor "failed"."""
 _UNWRITABLE: Final = frozenset({errno.EROFS, errno.EIO, errno.EACCES, errno.EPERM})
 
 
@@ -213,6 +211,4 @@ async def _run_command(command: str, environment: Mapping[str, str]) -> Verdict:
     line = " ".join("".join(x if x.isprintable() else " " for x in line).split())
     ending = f"exit code {code}" if code > 0 else f"signal {-code}"
     message = line[:SHOWN_CHARACTERS_MAX] or f"the check ended with {ending}"
-    if code in _NO_VERDICT:
-        return Verdict(None, f"{_NO_VERDICT[code]}: {message}")
     return Verdict(False, message)
