@@ -27,7 +27,7 @@ from nodestate.errors import RequestError, ResponseError
 from nodestate.model.decoding import value_at, with_keys
 from nodestate.model.node import Condition, Node
 from nodestate.model.node_id import ID_LENGTH, typed_digits
-from nodestate.model.text import NANOSECONDS, NO_TIME
+from nodestate.model.text import NO_TIME
 from nodestate.wire.history import OutageList, OutageSummary
 from nodestate.wire.nodes import (
     REQUIRE_LEADER_HEADER,
@@ -60,7 +60,6 @@ PREVIEW_TIMEOUT_S: Final = 60.0
 """A preview is limited by its work, not by time, so a busy server may take long to answer."""
 AMBIGUOUS_IDS_SHOWN_MAX: Final = 5
 _OUTAGES_SLACK_S: Final = 20.0  # for which a server may search its history
-_MILLISECOND_NS: Final = 1_000_000
 
 LOOKUP_S_MAX: Final = 3.0
 """How long the answer to `look_up_services` may take beyond the wait that was asked for."""
@@ -263,7 +262,7 @@ class Nodes(Part):
         """Start or change a node's drain; `spec=None` stops the drain."""
         await require_order(self, node_id, spec)
         body = {
-            "DrainSpec": self._sent(spec),
+            "DrainSpec": _in_nanoseconds(spec),
             "MarkEligible": mark_eligible,
             "Meta": meta,
             **nonempty_strings(Reason=reason),
@@ -286,7 +285,7 @@ class Nodes(Part):
         serve again yet.
         """
         options = nonempty_strings(room=room, missing=missing)
-        spec = self._sent(spec)
+        spec = _in_nanoseconds(spec)
         if spec is not None:
             options["deadline"] = f"{spec.deadline}ns"
             options["ignore_system_jobs"] = (
@@ -315,7 +314,7 @@ class Nodes(Part):
         body = PreviewSent(
             node_ids=tuple(ids),
             filter=filter,
-            drain_spec=self._sent(spec),
+            drain_spec=_in_nanoseconds(spec),
             lost=lost,
             parallel=parallel,
         )
@@ -385,7 +384,7 @@ class Nodes(Part):
         body = {
             "Reason": reason,
             "Until": time_text(until) or None,
-            "Drain": self._sent(drain),
+            "Drain": _in_nanoseconds(drain),
             "Meta": meta,
         }
         path = await self._path(node_id, "hold", owner)
@@ -495,23 +494,6 @@ class Nodes(Part):
             repeat=Repeat.HARMLESS,
         )
         return reply.decoded(NodeWritten)
-
-    def _sent(self, spec: DrainSpec | None) -> DrainSpec | None:
-        """Return the spec with its deadline in nanoseconds; warn if seconds seem to be meant.
-
-        `None` stays `None`. The warning is for a deadline below one second that is no whole
-        number of milliseconds; that deadline is still sent as it is.
-        """
-        if spec is None:
-            return None
-        ns = in_nanoseconds(spec.deadline)
-        looks_like_seconds = 0 < ns < NANOSECONDS and ns % _MILLISECOND_NS != 0
-        if looks_like_seconds:
-            self._calls.connections.warn_once(
-                f"a deadline of {ns} is in nanoseconds, and stops the node's work at once; "
-                f"timedelta(seconds={ns}) is in seconds"
-            )
-        return msgspec.structs.replace(spec, deadline=ns)
 
     async def _path(self, node: str, *parts: str) -> str:
         return path_of("node", await find_node_id(self._calls, node), *parts)
@@ -878,3 +860,10 @@ class Agents(Part):
         repeat = Repeat.KEYED if key else Repeat.HARMLESS
         reply = await self._calls.change(path, body, repeat=repeat, key=key)
         return reply.decoded(kind)
+
+
+def _in_nanoseconds(spec: DrainSpec | None) -> DrainSpec | None:
+    """Return the spec with its deadline as a number, which may have been a `timedelta`."""
+    if spec is None:
+        return None
+    return msgspec.structs.replace(spec, deadline=in_nanoseconds(spec.deadline))

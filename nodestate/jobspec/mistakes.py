@@ -29,12 +29,8 @@ from nodestate.model.decoding import dicts_in, list_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job, JobAction, JobType, Task, TaskGroup, TaskSecret
 from nodestate.model.start_first import META_KEY, why_stateful, wish_of
-from nodestate.model.text import NANOSECONDS, parse_bool
+from nodestate.model.text import NANOSECONDS, lacks_unit, parse_bool
 
-DURATION_NS_MIN: Final = 1_000_000
-"""The shortest plausible duration; a shorter one is taken for a number that lacks its unit. Nobody
-means less than a millisecond, and the threshold catches numbers of seconds up to eleven days.
-One nanosecond passes: people write it for "at once" where zero means the default."""
 ACTION_CHARACTERS_MAX: Final = 128
 SUGGESTED_MAX: Final = 64
 """Limits the work for a "did you mean" suggestion. With more candidate names than this, no
@@ -381,7 +377,7 @@ def _durations(owner: Job | TaskGroup | Task) -> Iterator[tuple[str, int | None]
         block = getattr(owner, block_name, None) if block_name else owner
         for name in names.split() if block else ():
             ns = getattr(block, name, None)
-            if ns and ns < DURATION_NS_MIN:
+            if ns and lacks_unit(ns):
                 start = block_name and f"{block_name.removesuffix('_policy')}."
                 yield start + name, ns
 
@@ -400,7 +396,7 @@ def _template_durations(
 
 def _duration_faults(durations: Iterable[tuple[str, int | None]]) -> Iterator[str]:
     for name, ns in durations:
-        if ns is not None and 1 < ns < DURATION_NS_MIN:
+        if ns is not None and lacks_unit(ns):
             yield (
                 f"{name} is {ns}ns; a number without a unit means "
                 f'nanoseconds, and {ns} seconds are "{ns}s", or {ns * NANOSECONDS} in JSON'

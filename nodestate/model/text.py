@@ -38,6 +38,9 @@ def nomad_name(field_name: str) -> str:
 NANOSECONDS: Final = 1_000_000_000
 IN_NANOSECONDS: Final = "; a duration is in nanoseconds, 1000000000 for a second"
 """Added to the error for a duration that was written as text."""
+DURATION_NS_MIN: Final = 1_000_000
+"""The shortest plausible duration. Nobody means less than a millisecond, and the threshold catches
+numbers of seconds up to eleven days."""
 _DAYS_TO_EPOCH: Final = 719_468  # from 0000-03-01, where the calendar below starts
 _RFC3339: Final = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)[Tt](\d\d):(\d\d):(\d\d)(?:\.(\d{1,9})\d*)?"
@@ -189,6 +192,14 @@ _MAX_NS: Final = (1 << 63) - 1
 CHARACTERS_MAX: Final = 64
 """No sensible duration is longer, and a long text takes long to read."""
 _PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)([^\d.]*)", re.ASCII)
+
+
+def lacks_unit(ns: int) -> bool:
+    """Say whether a duration is so short that it was surely meant as seconds.
+
+    One nanosecond passes: people write it for "at once" where zero means the default.
+    """
+    return 1 < ns < DURATION_NS_MIN
 
 
 def parse_duration_ns(text: str) -> int:

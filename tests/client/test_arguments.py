@@ -94,16 +94,17 @@ async def test_waits_and_a_tokens_life_take_a_timedelta(scripted):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize(
-    ("deadline", "is_warned"),
-    [(600, True), (14 * 86_400, True), (0, False), (-1, False), (10**6, False)],
-)
-async def test_a_drain_deadline_that_looks_like_seconds_causes_a_warning(
-    real, deadline, is_warned
-):
-    await real.nodes.hold(NODE_ID, "me", drain=DrainSpec(deadline=deadline))
+@pytest.mark.parametrize("deadline", [0, -1, 1, 10**6])
+async def test_a_drain_deadline_that_looks_like_seconds_is_refused(real, deadline):
+    in_seconds = DrainSpec(deadline=3600)
+    with pytest.raises(ResponseError, match="in nanoseconds"):
+        await real.nodes.hold(NODE_ID, "me", drain=in_seconds)
+    with pytest.raises(ResponseError, match="in nanoseconds"):
+        await real.nodes.drain(NODE_ID, in_seconds)
+    with pytest.raises(ResponseError, match="in nanoseconds"):
+        await real.nodes.preview([NODE_ID], in_seconds)
 
-    assert ["timedelta" in one for one in real.warnings] == [True] * is_warned
+    await real.nodes.hold(NODE_ID, "me", drain=DrainSpec(deadline=deadline))
 
 
 @pytest.mark.usefixtures("berlin")

@@ -22,7 +22,7 @@ from nodestate.model.decoding import misfit_text
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node, NodeKey
 from nodestate.model.node_id import node_key, node_key_prefix
 from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND
-from nodestate.model.text import SHOWN_MAX, quoted
+from nodestate.model.text import IN_NANOSECONDS, SHOWN_MAX, lacks_unit, quoted
 from nodestate.server.api import request, views
 from nodestate.server.api.call import (
     HttpCall,
@@ -266,12 +266,16 @@ async def drain_node(call: HttpCall) -> Reply:
 
 
 def strategy_of(spec: DrainSpec | None) -> DrainStrategy | None:
-    """Return the strategy of a drain spec, if any; `RequestError` if the spec contradicts itself."""
+    """Return the strategy of a drain spec, if any; `RequestError` if it is surely a mistake."""
     if spec is None:
         return None
     if spec.start_first and spec.deadline < 0:
         raise RequestError(
             "StartFirst needs time: a negative Deadline stops all at once"
+        )
+    if lacks_unit(spec.deadline):
+        raise RequestError(
+            f"a Deadline of {spec.deadline} would stop all at once{IN_NANOSECONDS}"
         )
     return spec.strategy()
 

@@ -16,7 +16,7 @@ from nodestate.model import conditions
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey
 from nodestate.model.node import Node
 from nodestate.model.node_rule import Budget, NodeRule, Repair, is_budget_key
-from nodestate.model.text import IN_NANOSECONDS, NANOSECONDS, excerpt
+from nodestate.model.text import IN_NANOSECONDS, NANOSECONDS, excerpt, lacks_unit
 from nodestate.planning.symptoms import DEVICE, DRIVER, FAILING_STARTS, FLAPPING
 from nodestate.server.api.call import HttpCall
 from nodestate.server.api.request import check_namespace
@@ -43,7 +43,6 @@ SUGGESTED_NAMES_MAX: Final = 256
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,58}")
 """Matches a rule's name. `rule:NAME` is the owner of a hold, and an owner has at most 64
 characters."""
-_MILLISECOND_NS: Final = NANOSECONDS // 1000
 _CHANGED_BY_RULES: Final = frozenset({"Events", "LastDrain", "ModifyIndex"})
 """The fields of a node that a rule's filter must not read, because the rule itself changes them. A
 filter can be run as if the rule's hold were not there, but these changes cannot be undone."""
@@ -120,7 +119,7 @@ def _check_duration(name: str, ns: int) -> None:
 
     A value below 1 ms was surely meant as seconds: `"For": 60` would close a node at once.
     """
-    if ns and not _MILLISECOND_NS <= ns <= DURATION_DAYS_MAX * 86_400 * NANOSECONDS:
+    if lacks_unit(ns) or not 0 <= ns <= DURATION_DAYS_MAX * 86_400 * NANOSECONDS:
         raise RequestError(
             f"{name} must be 0, or from 1 ms to {DURATION_DAYS_MAX} days{IN_NANOSECONDS}"
         )
