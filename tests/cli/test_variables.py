@@ -117,7 +117,7 @@ async def test_a_file_replaces_only_the_version_that_it_was_read_from(var, form)
     await var("put", "a k=1 gone=1")
     text = (await var("get", f"-out {form} a")).out
 
-    first = await var("put", f"-in {form} -out json - k=2 gone=", typed=text)
+    first = await var("put", f"-in {form} -out json -unset gone - k=2", typed=text)
     late = await var("put", f"-in {form} - k=3", typed=text)
 
     assert json.loads(first.out)["Items"] == {"k": "2"}
@@ -177,9 +177,11 @@ async def test_a_variable_files_namespace_overrides_the_environment_but_not_the_
         ("a k=-", b"hidden\xff", "UTF-8"),
         ("a k=-", "", "is empty"),
         ("a k=- l=-", "hidden", "is empty"),
-        ("a k=-", "", "key= stores an empty value"),
-        ("-merge a k=-", "", "key= removes the key"),
-        ("a - k=-", 'items { k = "hidden" }', "key= removes the key"),
+        ("a k=", "", "value of k is empty"),
+        ("-merge a k= l=hidden", "", "-unset <key>"),
+        ("a - k=", 'items { k = "hidden" }', "-unset <key>"),
+        ("-unset l a k=hidden", "", "-unset needs -merge"),
+        ("-merge -unset k a k=hidden", "", "-unset too"),
         ("-out go-template a k=hidden", "", "-out must be one of"),
         ("-in yaml a -", "k: hidden", "-in must be one of"),
     ],

@@ -12,7 +12,7 @@ from nodestate.cli.access.variable_files import (
     read_value,
     read_variable,
 )
-from nodestate.cli.flags import Flag, one_of, switch
+from nodestate.cli.flags import Flag, one_of, repeated, switch
 from nodestate.cli.lookup import enter_variable_namespace
 from nodestate.cli.session import (
     STANDARD_INPUT,
@@ -37,6 +37,7 @@ MERGES_MAX: Final = 32
 _LOCKED_HINT: Final = (
     "under `var lock`, add -locked; `var unlock` takes a lock from its holder"
 )
+_EMPTY_HINT: Final = "-unset <key> removes an item; only a variable in HCL or JSON can have an empty value"
 _OUTPUTS: Final = (*FORMATS, "table", "none")
 
 
@@ -64,19 +65,20 @@ def _refusal(error: CommandError) -> str:
     return ""
 
 
-def _items(
-    session: Session, words: list[str], *, empty_removes: bool
-) -> dict[str, str]:
+def _items(session: Session, words: list[str]) -> dict[str, str]:
     """Return the items given as `key=value`, `key=@file` or `key=-`. No error quotes a value."""
-    hint = "key= removes the key" if empty_removes else "key= stores an empty value"
     items = {}
     for number, word in enumerate(words, 1):
         key, is_pair, value = word.partition("=")
         if not key or not is_pair:
             raise session.refuse(f"Item {number} is not of the form <key>=<value>")
+        if key in session.args.unset:
+            raise session.refuse(f"{key} has a value, and -unset too")
+        if not value:  # mostly because a shell's variable is not set
+            raise CommandError(f"The value of {key} is empty", hint=_EMPTY_HINT)
         if value == STANDARD_INPUT or value.startswith("@"):
             try:
-                value = read_value(session, value.removeprefix("@"), hint)
+                value = read_value(session, value.removeprefix("@"), _EMPTY_HINT)
             except CommandError as error:
                 text = f"Error reading the value of {key}: {error}"
                 raise CommandError(text, hint=error.hint) from None
@@ -95,33 +97,34 @@ def _to_put(session: Session, words: list[str]) -> VariableShown:
     args = session.args
     is_path = words and words[0] != STANDARD_INPUT and not words[0].startswith("@")
     path = words.pop(0) if is_path else ""
-    if not words:
+    if not (words or (path and args.unset)):
         raise session.refuse(
             "This command takes a <path> and at least one <key>=<value>, or a @file"
         )
-    is_file = words[0] == STANDARD_INPUT or re.fullmatch("@[^=]*", words[0])
+    is_file = words and (words[0] == STANDARD_INPUT or re.fullmatch("@[^=]*", words[0]))
     if is_path and not is_file:
-        items = _items(session, words, empty_removes=args.merge)
-        return VariableShown(path=path, items=items)
+        if args.unset and not args.merge:
+            raise session.refuse("-unset needs -merge, or a @file")
+        return VariableShown(path=path, items=_items(session, words))
     read = read_variable(session, words.pop(0).removeprefix("@"), getattr(args, "in"))
     if not (path or read.path):
         raise session.refuse("The file names no path: give one before the file")
-    changes = _items(session, words, empty_removes=True)
-    items = {**(read.items or {}), **changes}
+    items = {**(read.items or {}), **_items(session, words)}
     path, namespace = path or read.path, args.namespace or read.namespace
     is_copy = (path.strip("/"), namespace) != (read.path.strip("/"), read.namespace)
     return VariableShown(
         namespace=namespace,
         path=path,
         modify_index=0 if is_copy else read.modify_index,
-        items={k: v for k, v in items.items() if args.merge or changes.get(k) != ""},
+        items={k: v for k, v in items.items() if k not in args.unset},
     )
 
 
-async def _merge(client: Client, sent: VariableShown, lock_id: str) -> VariableShown:
-    changes = sent.items or {}
+async def _merge(
+    client: Client, sent: VariableShown, unset: list[str], lock_id: str
+) -> VariableShown:
     for _ in range(MERGES_MAX):
-        items, cas = changes, 0
+        items, cas = sent.items or {}, 0
         try:
             stored = await client.variables.read(sent.path, Query(consistent=True))
             items, cas = (stored.items or {}) | items, stored.modify_index
@@ -130,7 +133,7 @@ async def _merge(client: Client, sent: VariableShown, lock_id: str) -> VariableS
                 raise CommandError(
                     f"-merge could not read the variable: {error}"
                 ) from error
-        kept = {key: value for key, value in items.items() if changes.get(key) != ""}
+        kept = {key: value for key, value in items.items() if key not in unset}
         try:
             return await client.variables.put(sent.path, kept, cas=cas, lock_id=lock_id)
         except ResponseError as error:
@@ -171,7 +174,8 @@ def _write(session: Session, variable: VariableShown, form: str) -> None:
     flags=[
         *_CONDITION_FLAGS,
         switch("force", "replace the variable if it exists"),
-        switch("merge", "keep its other items; <key>= removes one"),
+        switch("merge", "keep its other items"),
+        repeated("unset", "an item to remove, with -merge or from a @file"),
         one_of("in", FORMATS, "the file's format; else its name or content tells"),
         one_of("out", _OUTPUTS, "write the stored variable, with its items"),
     ],
@@ -203,7 +207,7 @@ async def _put(
     try:
         with error_prefix("Error writing variable"):
             if args.merge:
-                variable = await _merge(client, sent, lock_id)
+                variable = await _merge(client, sent, args.unset, lock_id)
             else:
                 variable = await client.variables.put(
                     sent.path, items, cas=None if is_forced else cas, lock_id=lock_id
