@@ -60,6 +60,22 @@ def test_a_rerun_keeps_flags_unless_they_are_given_or_unset():
     assert expected["meta"] == {"a": "1"}
 
 
+def test_a_rerun_changes_only_the_keys_that_it_names():
+    first = "node install -meta rack=r1 -meta a.b-c=1 -meta x=1 -check a=true"
+    node.CONFIG.write_text(written(node.CONFIG, first))
+
+    found = flags("-meta gpu=yes -meta x=2 -unset meta.a.b-c")
+
+    assert found["meta"] == {"rack": "r1", "gpu": "yes", "x": "2"}
+    assert flags("-unset meta -meta x=3")["meta"] == {"x": "3"}
+    assert 'no key "rak"' in dry_run("node install -unset meta.rak").err
+
+
+def test_only_a_token_that_is_given_as_a_flag_is_stored():
+    assert "token" not in flags(NODESTATE_TOKEN="mine", NOMAD_TOKEN="mine")
+    assert "token" in flags("-token its", NODESTATE_TOKEN="mine")
+
+
 def test_install_makes_paths_absolute_and_keeps_environment_settings():
     found = flags("-data-dir d", NODESTATE_CACERT="ca.pem", NODESTATE_ADDR="http://b")
 

@@ -89,7 +89,11 @@ TasksMax=infinity
     "-raw-exec -address https://10.0.0.1:4646 -join-file token",
     does="write",
     asks="nobody",
-    flags=[service.DRY_RUN, repeated("unset", "an earlier flag to take away"), *_FLAGS],
+    flags=[
+        service.DRY_RUN,
+        repeated("unset", "an earlier flag to take away, or one key: meta.rack"),
+        *_FLAGS,
+    ],
 )
 def _install(session: Session) -> None:
     """Install this machine's agent as a systemd service.
@@ -98,11 +102,10 @@ def _install(session: Session) -> None:
     """
     variables = service.read_earlier(session, VARIABLES)
     earlier = _earlier_flags(session, variables)
-    unset = {name.lstrip("-").replace("-", "_") for name in session.args.unset}
-    if unknown := unset - vars(session.args).keys():
-        raise session.refuse(f'-unset: no flag is called "{min(unknown)}"')
-    settings = {k: v for k, v in earlier.items() if k not in unset | _JOINING}
-    settings |= {"keep_tasks": True} | _given(session.args)
+    settings = _without_unset(session, earlier)
+    for name, value in ({"keep_tasks": True} | _given(session.args)).items():
+        is_map = isinstance(value, dict)
+        settings[name] = settings.get(name, {}) | value if is_map else value
     agent = _checked(session, settings)
     token = read_join_token(agent)
     # A token with a fingerprint brings its own CA. The `ca_*` settings would replace that CA at the
@@ -144,6 +147,24 @@ def _install(session: Session) -> None:
     service.tell_warnings(session, UNIT)
 
 
+def _without_unset(session: Session, earlier: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the earlier settings, without the join token and what `-unset` names."""
+    settings = {k: v for k, v in earlier.items() if k not in _JOINING}
+    for typed in session.args.unset:
+        flag, _, key = typed.lstrip("-").partition(".")
+        name = flag.replace("-", "_")
+        if name not in vars(session.args):
+            raise session.refuse(f'-unset: no flag is called "{name}"')
+        values = settings.get(name)
+        if not key:
+            settings.pop(name, None)
+        elif isinstance(values, dict) and key in values:
+            settings[name] = {k: v for k, v in values.items() if k != key}
+        else:
+            session.console.error(f'Warning: -unset: -{flag} has no key "{key}".')
+    return settings
+
+
 def _given(args: argparse.Namespace) -> dict[str, Any]:
     """Return the given flags as the settings of a `-config` file, with absolute paths."""
     settings = {}
@@ -180,9 +201,7 @@ def _earlier_flags(session: Session, variables: str) -> dict[str, Any]:
     if text.startswith(service.MARK):
         return flags
     shell = _from_variables(session, session.environment)
-    if session.args.join or session.args.join_file or session.setting("", "JOIN_TOKEN"):
-        # The shell has the operator's own ACL token, which a node that joins does not need.
-        shell.pop("token", None)
+    shell.pop("token", None)  # the operator's own, and often the management token
     return _DEFAULTS | shell | flags
 
 
