@@ -229,12 +229,12 @@ async def test_an_uncancellable_check_is_reported_late_and_not_started_twice(
         await site.clock.step(5)
         assert site.writes == []
         await site.clock.step(20)
-        late = Verdict(not fails, "the check did not end within 5s")
-        assert (site.writes, len(runs)) == ([late], 1)
+        late = Verdict(False, "the check did not end within 5s")
+        assert (site.writes, len(runs)) == ([late] * fails, 1)
 
         returned.set()
         await site.clock.step(3)
-        assert site.writes == [late, HEALTHY]
+        assert site.writes == [late, HEALTHY] * fails
 
 
 async def test_an_uncancellable_check_does_not_block_the_agents_exit(site, monkeypatch):

@@ -61,7 +61,7 @@ def test_a_rerun_keeps_flags_unless_they_are_given_or_unset():
 
 
 def test_a_rerun_changes_only_the_keys_that_it_names():
-    first = "node install -meta rack=r1 -meta a.b-c=1 -meta x=1 -check a=true"
+    first = "node install -meta rack=r1 -meta a.b-c=1 -meta x=1"
     node.CONFIG.write_text(written(node.CONFIG, first))
 
     found = flags("-meta gpu=yes -meta x=2 -unset meta.a.b-c")
