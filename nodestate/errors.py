@@ -114,10 +114,6 @@ class DamagedHistoryError(HistoryError):
     """What the history file holds cannot be trusted."""
 
 
-class DisplacedHistoryError(HistoryError):
-    """The history file was deleted, because the journal or a snapshot needed its room."""
-
-
 class DamagedPostingsError(HistoryError):
     """The history file's lookup index is damaged; it can be rebuilt from the recorded changes."""
 

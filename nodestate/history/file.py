@@ -22,7 +22,6 @@ import asyncio
 import os
 import shutil
 import sqlite3
-import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -41,7 +40,6 @@ from msgspec.structs import astuple, replace
 from nodestate.errors import (
     DamagedHistoryError,
     DamagedPostingsError,
-    DisplacedHistoryError,
     HistoryError,
     system_reason,
 )
@@ -56,7 +54,6 @@ COPY_NAME: Final = f"{FILE_NAME}.tmp"
 FORMAT: Final = 1
 READABLE_FORMATS: Final = (FORMAT, 2)
 """Releases up to 0.12.0 gave the number 2 to a file with unindexed chunks. Its layout is the same."""
-DISPLACED: Final = "the disk was full, and the journal or a snapshot needed its room"
 FOREIGN: Final = "its path leads to another server's data"
 FILE_MODE: Final = 0o600
 PAGE_BYTES: Final = 4096
@@ -72,8 +69,6 @@ KEPT_BYTES_MIN: Final = 2 << 20
 SHORT_TRANSACTION_BYTES: Final = 256 << 10
 """How many bytes are added or freed at once while the disk is nearly full, unless one chunk is
 larger."""
-GIVE_WAY_S_MAX: Final = 5.0
-"""How long a writer that found the disk full waits for the file's thread."""
 VALUES_MAX: Final = 999
 """How many values one statement takes in SQLite before 3.32."""
 READ_BYTES: Final = 1 << 20
@@ -202,12 +197,9 @@ class HistoryFile:
     def __init__(self, directory: Path | None) -> None:
         self._path = None if directory is None else directory / FILE_NAME
         self._thread: ThreadPoolExecutor | None = None
-        self._lock = threading.Lock()  # keeps `give_way` out during other work
-        self._closing = threading.Lock()  # interrupting a closing connection may crash
         self._connection: sqlite3.Connection | None = None
         self._bounds = Bounds(0, 0)
         self._inode = 0
-        self._is_displaced = False
         self._examined_error = ""  # the last error after which the file was found sound
         self._is_shrinkable = True
         self._seal = _Seal()
@@ -247,15 +239,11 @@ class HistoryFile:
     def kept_bytes(self) -> int:
         """Return the size that the file is trimmed to.
 
-        On a nearly full disk the file does not grow, and is trimmed until it is no larger than the
-        disk's free space. A nearly full disk never lowers the size below `KEPT_BYTES_MIN`, though.
+        On a nearly full disk the file does not grow, but does not shrink either: no backup has the
+        history, and whatever has filled the disk would soon take the freed space too.
         """
-        if not self.is_disk_short:
-            return self._bounds.kept_bytes
-        half = (self.byte_count + self._unused_bytes + self._free_bytes) // 2
-        return min(
-            self._bounds.kept_bytes, self._frozen_bytes, max(half, KEPT_BYTES_MIN)
-        )
+        usual = self._bounds.kept_bytes
+        return min(usual, self._frozen_bytes) if self.is_disk_short else usual
 
     @property
     def erased_index(self) -> int:
@@ -331,40 +319,20 @@ class HistoryFile:
         """Delete the file; `open` makes a new one."""
         await self._run(self._discard)
 
-    def give_way(self) -> None:
-        """Delete the file to make room for a write that found the disk full.
-
-        This blocks, and may be called on any thread. Other calls raise `DisplacedHistoryError` from
-        then on, until `discard`.
-        """
-        with self._closing:
-            if self._connection is not None:
-                self._connection.interrupt()
-        if self._lock.acquire(timeout=GIVE_WAY_S_MAX):
-            try:
-                self._is_displaced |= self.is_there
-                self._delete()
-            except HistoryError, OSError:
-                pass  # the writer fails again, and tells its own error
-            finally:
-                self._lock.release()
-
     def close(self) -> None:
         """Wait for the thread, and close the file. A database in memory keeps its contents."""
         if self._thread is not None:
-            self._thread.submit(self._alone, self._disconnect)
+            self._thread.submit(self._disconnect)
             self._thread.shutdown()
             self._thread = None
 
     async def _run[T](self, work: Callable[..., T], *arguments: Any) -> T:
         try:
             if self._path is None:
-                return self._alone(work, *arguments)
+                return self._try(work, *arguments)
             self._thread = self._thread or started_pool(1, "history")
             loop = asyncio.get_running_loop()
-            return await loop.run_in_executor(
-                self._thread, self._alone, work, *arguments
-            )
+            return await loop.run_in_executor(self._thread, self._try, work, *arguments)
         except sqlite3.Error as error:  # the examination for damage has failed too
             raise HistoryError(str(error)) from error
         except OSError as error:
@@ -373,10 +341,6 @@ class HistoryFile:
             raise HistoryError(repr(error)) from error
 
     # The methods below run on the file's thread.
-
-    def _alone[T](self, work: Callable[..., T], *arguments: Any) -> T:
-        with self._lock:
-            return self._try(work, *arguments)
 
     def _try[T](self, work: Callable[..., T], *arguments: Any) -> T:
         try:
@@ -402,7 +366,7 @@ class HistoryFile:
         if self._path is None or code in _OF_MACHINE - {sqlite3.SQLITE_FULL}:
             return ""
         # A damaged number of a page can make SQLite report a full disk, too. But if the disk is
-        # full indeed, the journal may soon call `give_way`, which cannot outwait an examination.
+        # full indeed, that explains the error.
         if code == sqlite3.SQLITE_FULL:
             free_bytes = shutil.disk_usage(self._path.parent).free
             if free_bytes < self._bounds.working_bytes:
@@ -430,21 +394,15 @@ class HistoryFile:
         return None if row is None else row[0]
 
     def _connected(self) -> sqlite3.Connection:
-        self._check_displaced()
         if self._connection is None:
             raise HistoryError("the file is not open")
         return self._connection
-
-    def _check_displaced(self) -> None:
-        if self._is_displaced:
-            raise DisplacedHistoryError(DISPLACED)
 
     def _check_path(self) -> None:
         if self.is_path_foreign():
             raise HistoryError(FOREIGN)
 
     def _check_in_place(self) -> None:
-        self._check_displaced()
         self._check_path()
         with suppress(FileNotFoundError):
             if self._path is None or self._path.stat().st_ino == self._inode:
@@ -456,7 +414,6 @@ class HistoryFile:
         self._measure()
 
     def _open(self, cluster_id: str) -> list[Span]:
-        self._check_displaced()
         self._check_path()
         if self._path is not None:
             self._disconnect()
@@ -757,10 +714,6 @@ class HistoryFile:
             self._frozen_bytes = max(self.byte_count, KEPT_BYTES_MIN)
 
     def _discard(self) -> None:
-        self._is_displaced = False
-        self._delete()
-
-    def _delete(self) -> None:
         self._check_path()
         self._disconnect()
         self.byte_count = self._unused_bytes = self._frozen_bytes = 0
@@ -772,8 +725,7 @@ class HistoryFile:
         return [Path(self._path.parent, LOG_NAME), self._path] if self._path else []
 
     def _disconnect(self) -> None:
-        with self._closing:
-            connection, self._connection = self._connection, None
+        connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(sqlite3.Error):
                 connection.close()

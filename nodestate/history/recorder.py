@@ -24,14 +24,13 @@ from nodestate.errors import (
     DamagedChunkError,
     DamagedHistoryError,
     DamagedPostingsError,
-    DisplacedHistoryError,
     HistoryError,
 )
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Change
 from nodestate.history.chunks import Batch, Entry, Indexed, Packed, Span, Stored
 from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE, Erasures
-from nodestate.history.file import DISPLACED, Bounds, HistoryFile, cost_of
+from nodestate.history.file import Bounds, HistoryFile, cost_of
 from nodestate.history.kinds import MEMBERS, RESTORE
 from nodestate.interfaces import Metrics
 from nodestate.model.command import (
@@ -135,7 +134,6 @@ class History:
         self._queued_weight = 0
         self._node_change_counts: dict[str, int] = {}
         self._is_open = False
-        self._closed_until_s = 0.0
         self._was_short = False
         self._revisited: list[int] = []  # chunks to index or erase, taken from the end
         self._erasing_index = 0  # the erasure that `_revisited` was filled for
@@ -453,13 +451,6 @@ class History:
                 await self.file.discard_index()
                 self._revisit_anew()
                 self._note_damage("history index discarded", error)
-        except DisplacedHistoryError as error:
-            # The file was deleted to free disk space. Wait, so that the write that needs the space
-            # gets it before a new history file does.
-            self._closed_until_s = self.clock.monotonic_s() + RETRY_S
-            await self._discard_file()
-            self.logger.warning("history file discarded", error=str(error))
-            raise
         except DamagedHistoryError as error:
             await self._discard_file()
             self._note_damage("history file discarded", error)
@@ -487,8 +478,6 @@ class History:
     async def _open(self) -> None:
         if self._is_open:
             return
-        if self.clock.monotonic_s() < self._closed_until_s:
-            raise HistoryError(DISPLACED)
         try:
             self.spans = await self.file.open(self.cluster_id, self._bounds)
         except HistoryError:

@@ -56,8 +56,8 @@ def switched_parts(parts: Parts, switches: Switches) -> Parts:
         network = parts.make_network(*args, **kwargs)
         return SwitchedNetwork(network, switches, parts.clock)
 
-    def make_disk(path: Path, make_room: Callable[[], None]) -> Disk:
-        disk = parts.make_disk(path, make_room)
+    def make_disk(path: Path) -> Disk:
+        disk = parts.make_disk(path)
         return cast("Disk", SwitchedDisk(disk, path, switches, parts.clock))
 
     return parts._replace(
@@ -241,8 +241,7 @@ class SwitchedDisk:
     """A data directory in which `switches` delay or fail the writes of the journal.
 
     A full disk fails the very next write, as a file system that copies on write may. If only
-    growing files failed, the journal's segment would take some 50,000 more writes, and the server
-    would then delete its history to make room.
+    growing files failed, the journal's segment would take some 50,000 more writes.
     """
 
     def __init__(

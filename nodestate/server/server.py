@@ -60,7 +60,6 @@ from nodestate.server.rpc.server import RpcServer
 from nodestate.server.rpc.tunnels import Tunnels
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.identity import LostIdentityError
-from nodestate.storage.room import MakeRoom
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.system import metrics as nodestate_metrics, systemd
 from nodestate.system.logs import LogFeed, configure_logging
@@ -88,7 +87,7 @@ class Parts(NamedTuple):
 
     clock: Clock = SystemClock()
     ids: IdSource = SystemIdSource()
-    make_disk: Callable[[Path, MakeRoom], Disk] = SystemDisk
+    make_disk: Callable[[Path], Disk] = SystemDisk
     make_history_file: Callable[[Path], HistoryFile] = HistoryFile
     make_network: Callable[..., Network] = SystemNetwork
     """Builds the network; it is called with the arguments of `SystemNetwork`."""
@@ -165,7 +164,7 @@ class Server:
         )
         self._watch = Watch()
         self._history_file = parts.make_history_file(Path(config.data_dir))
-        self._disk = parts.make_disk(Path(config.data_dir), self._remove_history)
+        self._disk = parts.make_disk(Path(config.data_dir))
         self._history_file.is_path_foreign = self._disk.is_path_foreign
         history = None
         if config.history_enabled:
@@ -274,10 +273,6 @@ class Server:
             "Unix time at which the HTTP port's certificate expires; 0 without one.",
             self._listener.expires_at_s,
         )
-
-    def _remove_history(self) -> None:
-        if self._config.history_enabled:
-            self._history_file.give_way()
 
     def _erased_without_history(self) -> int:
         is_left = self._history_file.is_there

@@ -24,7 +24,7 @@ import structlog
 from nodestate.errors import JournalError, UnsyncedNameError, system_reason
 from nodestate.interfaces import DirectoryIdentity, DiskFile, FileStamp
 from nodestate.storage.directory import DIRECTORY_MODE, Directory
-from nodestate.storage.room import MakeRoom, Room
+from nodestate.storage.room import Room
 from nodestate.storage.snapshot_events import EVENT_FILE_NAME
 from nodestate.storage.writer import WriterThread
 from nodestate.system.portable import (
@@ -58,14 +58,13 @@ class SystemDisk:
     One thread writes and syncs the journal, one creates and removes the journal's segments, and one
     reads and writes snapshots. So the journal's writes never queue behind the other work.
 
-    A write that finds the disk full removes the event file, and is retried. If the disk is still
-    full, the write calls `remove_history`, and is retried once more.
+    A write that finds the disk full removes the event file, and is retried.
     """
 
-    def __init__(self, path: Path, remove_history: MakeRoom = lambda: None) -> None:
+    def __init__(self, path: Path) -> None:
         self._path = path
         self._absolute_path = path
-        self._room = Room(self._remove_events, remove_history)
+        self._room = Room(self._remove_events)
         self._lock: int | None = None
         # The last directory is in use. Earlier ones stay open, since a thread may still use them.
         self._directories: list[Directory] = []

@@ -6,7 +6,6 @@ Run it in a mount namespace of its own, with a directory and the disk's size in 
 import random
 import subprocess
 import sys
-from contextlib import suppress
 from pathlib import Path
 
 from tests.build import job_body
@@ -40,9 +39,6 @@ def main(directory, megabytes):
         assert server.get("/v1/history?per_page=1").status in {200, 503}
         assert "snapshot cannot be written" not in server.log(), server.log()
         server.kill()
-    with suppress(OSError), (data / "history.sqlite-wal").open("ab", 0) as log:
-        while True:
-            log.write(bytes(4096))
     with running_server(directory, **SETTINGS) as server:
         change_job(server, WRITES)
         assert server.get("/v1/job/web?consistent").json["Version"] == WRITES

@@ -1,6 +1,4 @@
-"""Tests that the history gives up its space to the journal and to snapshots when the
-disk is nearly full.
-"""
+"""Tests that the history stops growing, and loses nothing, when the disk is nearly full."""
 
 import shutil
 import subprocess
@@ -18,7 +16,7 @@ OWN_MOUNTS = ["unshare", "--user", "--map-root-user", "--mount"]
 
 @pytest.mark.release
 @pytest.mark.parametrize("megabytes", [16, 24])
-def test_history_does_not_raise_the_disk_space_that_a_server_needs(tmp_path, megabytes):
+def test_history_leaves_the_journal_its_room_on_a_small_disk(tmp_path, megabytes):
     if not shutil.which("unshare") or subprocess.call([*OWN_MOUNTS, "true"]):
         pytest.skip("needs a mount namespace")
     program = [sys.executable, "-m", "tests.history.short_disk"]
@@ -67,22 +65,17 @@ async def test_history_on_a_short_disk_stays_near_its_minimum_size_during_writes
 
 
 @pytest.mark.slow
-async def test_a_quiet_history_shrinks_when_its_disk_fills_up(start, disk):
+async def test_a_quiet_history_stays_whole_when_its_disk_fills_up(start, disk):
     kept = start()
     await kept.write(20, byte_count=40_000)
-    assert kept.gauge("bytes") > 6 * MIB
+    begins = (await kept.page()).begins
 
-    disk.size = 8 * MIB
+    disk.size = kept.disk_bytes()
     await kept.rest(recorder.UPKEEP_S)
 
-    assert 3 * MIB < kept.disk_bytes() < 4.5 * MIB
-    begins = (await kept.page()).begins.index
-    await kept.check_from(begins + 1)
-    assert kept.history.gaps() == []
-
-    disk.size = 1 << 40
-    await kept.rest(recorder.UPKEEP_S)
-    assert kept.history.gaps() == [(1, begins)]
+    assert kept.gauge("disk_short")
+    assert (await kept.page()).begins == begins
+    await kept.check_from(begins.index + 1)
 
 
 async def test_history_stops_writing_before_the_disk_is_completely_full(kept, disk):
@@ -93,18 +86,3 @@ async def test_history_stops_writing_before_the_disk_is_completely_full(kept, di
 
     assert kept.disk_bytes() < disk.size
     assert "disk is full" in (await kept.page()).problem
-
-
-async def test_a_history_file_deleted_to_free_space_is_started_again_later(kept):
-    await kept.write(2)
-
-    kept.history.file.give_way()
-
-    assert kept.disk_bytes() == 0
-    await kept.write()
-    assert kept.disk_bytes() == 0
-    assert "room" in (await kept.page()).problem
-    await kept.check_from(11)
-    await kept.rest(recorder.RETRY_S)
-    assert (kept.gauge("failing"), kept.history.gaps()) == (False, [(1, 10)])
-    await kept.check_from(11)

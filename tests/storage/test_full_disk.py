@@ -23,15 +23,12 @@ class SmallDisk(SystemDisk):
     """A real directory whose files may have `DISK_BYTES` together."""
 
     def __init__(self, path, monkeypatch):
-        super().__init__(path, self.remove_history)
+        super().__init__(path)
         self.path = path
         self.lock()
         self.system_write = os.pwrite
         self.written = set()
         monkeypatch.setattr(os, "pwrite", self.write)
-
-    def remove_history(self):
-        (self.path / HISTORY).unlink(missing_ok=True)
 
     def write(self, descriptor, data, offset):
         self.written.add(descriptor)
@@ -96,9 +93,9 @@ each_write = pytest.mark.parametrize(
 @each_write
 @pytest.mark.parametrize(
     ("byte_count", "left"),
-    [(20, {EVENT_FILE_NAME, HISTORY}), (60, {HISTORY}), (100, set())],
+    [(20, {EVENT_FILE_NAME, HISTORY}), (60, {HISTORY})],
 )
-async def test_the_events_give_way_first_and_then_the_history(
+async def test_the_events_give_way_to_a_write_that_needs_their_room(
     small, write, byte_count, left
 ):
     small.put(EVENT_FILE_NAME, 40)
@@ -108,6 +105,16 @@ async def test_the_events_give_way_first_and_then_the_history(
 
     assert small.files() == {"needed", *left}
     assert small.read_file("needed") == bytes(byte_count)
+
+
+@each_write
+async def test_the_history_gives_way_to_no_write(small, write):
+    small.put(HISTORY, 40)
+
+    with pytest.raises(JournalError, match="No space left"):
+        await write(small, "needed", 100)
+
+    assert HISTORY in small.files()
 
 
 @each_write
@@ -125,11 +132,11 @@ async def test_a_half_written_event_file_gives_way(small, write):
 
 async def test_the_removal_of_the_event_file_is_logged_once(small):
     small.put(EVENT_FILE_NAME, 60)
-    small.put(HISTORY, 40)
 
     with capture_logs() as lines:
         await prepare(small, "first", 60)
-        await prepare(small, "second", 40)
+        with pytest.raises(JournalError):
+            await prepare(small, "second", 60)
 
     assert [one["event"] for one in lines] == ["event history removed"]
 
@@ -165,13 +172,13 @@ async def test_the_event_file_takes_no_room_that_was_freed_for_another_write(
     is_freed, may_retry = threading.Event(), threading.Event()
 
     class SlowToRetry(SmallDisk):
-        def remove_history(self):
-            super().remove_history()
+        def _remove_events(self):
+            super()._remove_events()
             is_freed.set()
             may_retry.wait(DEADLINE_S)
 
     with closing(SlowToRetry(tmp_path, monkeypatch)) as disk:
-        disk.put(HISTORY, 60)
+        disk.put(EVENT_FILE_NAME, 60)
         segment = asyncio.ensure_future(prepare(disk, "segment", 60))
         await asyncio.to_thread(is_freed.wait, DEADLINE_S)
         events = asyncio.ensure_future(write_staged(disk, EVENT_FILE_NAME, 60))

@@ -161,7 +161,7 @@ class SimulatedProcess(SwitchedProcess):
         parts = server.Parts(
             clock=SimulatedClock(),
             ids=SeededIds(self._rng),
-            make_disk=lambda *_: self._disk,
+            make_disk=lambda _: self._disk,
             make_history_file=lambda _: HistoryFile(None),
             make_network=lambda *_, **__: network,
         )
