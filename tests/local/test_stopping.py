@@ -5,6 +5,7 @@ for one that hangs.
 import asyncio
 import signal
 import sys
+from functools import partial
 from itertools import count
 from types import SimpleNamespace
 
@@ -84,7 +85,7 @@ def test_shutdown_waits_for_a_saving_server_even_if_paused_and_its_log_is_delete
     keeper = Keeper(cluster, [])
     (server,) = keeper._processes
     program = [sys.executable, "-c", SAVES_UNTIL_SIGUSR1, "agent", str(configs[0])]
-    monkeypatch.setattr(keeper, "start", lambda one: one.start(command=program))
+    monkeypatch.setattr(server, "start", partial(server.start, command=program))
     seconds = count(step=STOP_S)
 
     def monotonic_s():
