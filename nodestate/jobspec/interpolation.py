@@ -7,9 +7,11 @@ filled in is never searched for references again.
 
 import re
 from collections.abc import Mapping
+from difflib import get_close_matches
 from functools import cached_property
 from typing import Final
 
+from nodestate.model.text import SHOWN_MAX
 lazy from nodestate.languages.hcl.task_config import ConfigEvaluator
 
 FILLED_CHARACTERS_MAX: Final = 8 << 20
@@ -33,6 +35,7 @@ _EXPRESSION: Final = re.compile(
 )
 """Matches a `${…}` that holds an expression. It does not match a plain name, or a shell's `${X#a}`
 or `${X//a/b}`, in which HCL would see a comment."""
+_OWN_PREFIXES: Final = ("NOMAD_", "meta.", "attr.", "node.")
 _DIRECTIVE: Final = re.compile(r"%\{\s*+(?:if|for)\b|[$%]\{~|~\}")
 
 
@@ -63,6 +66,27 @@ def filled_config(
     return _Config(environment, of_node).filled(config, 0)
 
 
+def why_name_is_unknown(
+    config: object, environment: Mapping[str, str], of_node: Mapping[str, str]
+) -> str:
+    """Name the first `${name}` in a config that only Nomad could define, but has not; or "".
+
+    A shell would take it for an empty variable, as in `rm -rf ${NOMAD_ALOC_DIR}/cache`.
+    """
+    filler = _Config(environment, of_node)
+    filler.filled(config, 0)
+    for name in filler.unknown_names:
+        if name.startswith(_OWN_PREFIXES):
+            shown = name[:SHOWN_MAX]
+            known = [*environment, *of_node]
+            hints = (
+                f'; did you mean "{x}"?'
+                for x in get_close_matches(shown, known, 1, 0.8)
+            )
+            return f'config has the unknown name "{shown}"{"".join(hints)}'
+    return ""
+
+
 class _Config:
     def __init__(
         self, environment: Mapping[str, str], of_node: Mapping[str, str]
@@ -75,6 +99,7 @@ class _Config:
             **of_node,
         }
         self._names = Filler(self._variables)
+        self.unknown_names: list[str] = []
 
     @cached_property
     def _evaluator(self) -> ConfigEvaluator:
@@ -106,6 +131,8 @@ class _Config:
                 value = value[1:]
             elif found["name"]:
                 value = self._names.value(found["name"])
+                if found["name"] not in self._variables:
+                    self.unknown_names.append(found["name"])
             elif expression := _EXPRESSION.match(text, found.start()):
                 result = self._evaluator.text(expression[1])
                 if result is not None:

@@ -575,3 +575,42 @@ async def test_a_batch_jobs_sidecar_is_restarted_even_after_exit_code_0(node):
     await node.at(5)
 
     assert node.times("start", "side") == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("${NOMAD_ALOC_DIR}/cache", 'did you mean "NOMAD_ALLOC_DIR"?'),
+        ("${meta.nosuch}", 'unknown name "meta.nosuch"'),
+        ("${attr.nosuch}", "unknown name"),
+        ("${node.nosuch}", "unknown name"),
+        ("${X} ${NOMAD_X:-d} $${NOMAD_X} ${node.unique.name}", ""),
+        ("${NOMAD_META_a_b} ${NOMAD_META_a-b}", ""),
+    ],
+)
+@virtual
+async def test_a_misspelt_name_of_nomads_in_a_config_fails_the_task(node, text, said):
+    config = {"command": text, "args": []}
+    node.add("service", task(Config=config, Meta={"a-b": "1"}, Env={"A": "${meta.no}"}))
+    await node.at(1)
+
+    events = node.stored.task_states["web"].events
+    assert (node.status(), node.times("start")) == (
+        ("failed", []) if said else ("running", [0])
+    )
+    assert any(said in one.display_message for one in events)
+
+
+@virtual
+async def test_a_task_that_runs_with_an_unknown_name_outlasts_the_agents_upgrade(
+    node, monkeypatch
+):
+    with monkeypatch.context() as patch:
+        patch.setattr("nodestate.jobspec.interpolation._OWN_PREFIXES", ())
+        node.add("service", task(Config={"command": "${NOMAD_NOSUCH}"}))
+        await node.at(1)
+
+    node.start()
+    await node.at(60)
+
+    assert (node.status(), node.times("start")) == ("running", [0])

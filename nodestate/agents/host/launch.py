@@ -32,7 +32,7 @@ from nodestate.jobspec.agent_support import (
 from nodestate.jobspec.batch import payload_file
 from nodestate.jobspec.drivers import traits_of
 from nodestate.jobspec.features import features_of, why_task_lacks
-from nodestate.jobspec.interpolation import filled_config
+from nodestate.jobspec.interpolation import filled_config, why_name_is_unknown
 from nodestate.model.job import Task
 
 INHERITED: Final = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TZ")
@@ -58,7 +58,7 @@ class RawExecConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     work_dir: str | None = None
 
 
-def plan_launch(
+def plan_launch(  # noqa: PLR0913  the last four are options
     assignment: Assignment,
     task: Task,
     node: Mapping[str, Any],
@@ -68,6 +68,7 @@ def plan_launch(
     secrets: Mapping[str, str] = {},
     last_user: int | None = None,
     is_for_stop: bool = False,
+    is_for_start: bool = False,
 ) -> Launch:
     """Return how to run a task in its allocation's `directory`, or raise `LaunchError`.
 
@@ -91,14 +92,20 @@ def plan_launch(
     environment = environment_of(assignment, task, node, environment, secrets)
     of_node = node_variables(assignment, node, secrets)
     config = None if is_container else _config(task, environment, of_node)
+    spelled = {
+        spelling: text
+        for name, text in environment.items()
+        for spelling in _spellings(name, is_container=is_container)
+    }
+    # Only at a start: a task that an earlier release has started must go on.
+    if is_for_start and (
+        why := why_name_is_unknown(task.config, environment | spelled, of_node)
+    ):
+        raise LaunchError(why)
     logs = task.log_config
     return Launch(
         command=[config.command, *map(str, config.args or ())] if config else [],
-        environment={
-            spelling: text
-            for name, text in environment.items()
-            for spelling in _spellings(name, is_container=is_container)
-        },
+        environment=spelled,
         directory=str(own),
         user=user.pw_uid if user else None,
         group=user.pw_gid if user else None,

@@ -230,7 +230,7 @@ class TaskRunner:
             if not self._is_called_off():
                 if recorder.fault:
                     raise LaunchError(f"the start cannot be recorded: {recorder.fault}")
-                start = self._start_of(spec)
+                start = self._start_of(spec, is_new=True)
                 self.is_launching = True
                 async with self._site.machine.drivers[spec.driver].running(
                     start
@@ -321,7 +321,9 @@ class TaskRunner:
     def _rendered(self, spec: Task) -> Task:
         return self._templates.with_latest(spec) if self._templates else spec
 
-    def _plan(self, spec: Task, *, is_public: bool = False) -> Launch:
+    def _plan(
+        self, spec: Task, *, is_public: bool = False, is_for_start: bool = False
+    ) -> Launch:
         assignment, machine = self._recorder.record.assignment, self._site.machine
         path, timeout_s_max = (
             machine.folders.root / assignment.id,
@@ -332,16 +334,21 @@ class TaskRunner:
             self._recorder.record.is_interrupted and self.task.phase is RunPhase.SOUGHT
         )
         last_user = self._owner if has_run else None
-        plan = partial(plan_launch, last_user=last_user, is_for_stop=is_for_stop)
+        plan = partial(
+            plan_launch,
+            last_user=last_user,
+            is_for_stop=is_for_stop,
+            is_for_start=is_for_start,
+        )
         secrets = {} if is_public else self.secrets.values
         return plan(assignment, spec, node, path, timeout_s_max, secrets=secrets)
 
-    def _start_of(self, spec: Task) -> StartRequest:
+    def _start_of(self, spec: Task, *, is_new: bool = False) -> StartRequest:
         return StartRequest(
             self._recorder.record.assignment,
             spec,
             self._site.node,
-            self._plan(spec),
+            self._plan(spec, is_for_start=is_new),
             partial(self.note, "Driver"),
             partial(self._recorder.until, self._is_called_off),
             partial(self.restart, cause=StopCause.CHECK),
