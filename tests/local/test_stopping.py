@@ -106,7 +106,7 @@ def test_shutdown_waits_for_a_saving_server_even_if_paused_and_its_log_is_delete
 
     clock = SimpleNamespace(monotonic_s=monotonic_s)
     monkeypatch.setattr(stopping, "SystemClock", lambda: clock)
-    monkeypatch.setattr(keeper, "keep", keep)
+    monkeypatch.setattr(keeper, "_keep", keep)
 
     asyncio.run(keeper._run())
 
