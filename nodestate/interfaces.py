@@ -210,6 +210,7 @@ class UploadedSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     sha256: bytes
     cluster_id: str
     state: State
+    open_keys: bytes = b""
 
 
 class SnapshotUpload(Protocol):

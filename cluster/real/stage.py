@@ -399,7 +399,7 @@ class RealStage(Stage):
             "add": ("PUT", f"raft/peer{whom}&address={files.peer}&http={files.http}"),
             "remove": ("DELETE", f"raft/peer{whom}"),
             "transfer": ("PUT", f"raft/transfer-leadership{whom}"),
-            "save_snapshot": ("GET", "snapshot?stale"),
+            "save_snapshot": ("GET", "snapshot?stale&all_keys=false"),
         }[errand]
         for attempt in range(ERRAND_TRIES.get(errand, 1)):
             await asyncio.sleep(min(attempt, 1))

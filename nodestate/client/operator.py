@@ -223,21 +223,24 @@ class Operator(Part):
     ) -> SnapshotSent:
         """Download a snapshot to `write`; with `all_keys`, raise if its variables lack keys.
 
-        A server with `backup_public_keys` seals the keys of the variables into the snapshot.
-        With `keyring`, the keys are saved unsealed too, which needs a management token. They are
-        added to the file if `keyring` is a path, and passed to it if it is a function. If a key is
-        in neither place, the whole snapshot is written, and then `ResponseError` is raised. With
-        `all_keys=False`, the result has `lacks_keys` instead.
+        The snapshot has the keys of its variables: sealed if the server has `backup_public_keys`,
+        or else open, but only without ACLs. With `keyring`, which needs a management token, open
+        keys are instead added to the file if it is a path, or passed to it if it is a function.
+        If a key is in neither place, `ResponseError` is raised. With `all_keys=False`, the snapshot
+        has no open keys, and the result has `lacks_keys` instead.
 
         Also raises `ResponseError` if the snapshot is damaged or does not match its digest, and
         `TextError` if the keys cannot be added to the file. After these errors, discard what was
         written.
         """
         staleness = Query(stale=stale).parameters()
+        of_keys = nonempty_strings(
+            keyring=keyring is not None, all_keys="" if all_keys else "false"
+        )
         request = Request(
             method="GET",
             path=_SNAPSHOT,
-            parameters={**staleness, **nonempty_strings(keyring=keyring is not None)},
+            parameters={**staleness, **of_keys},
             repeat=Repeat.HARMLESS,
             timeout_s=STREAM_IDLE_S,
         )

@@ -175,7 +175,7 @@ class Backups:
         at_s = self._clock.now_ns() // NANOSECONDS
         public_keys = self._config.backup_public_keys
         save = partial(replica.snapshots.save, deadline_s=STEP_S_MAX)
-        saved, sealed_keys, missing = await save_with_keys(
+        saved, sealed_keys, _, missing = await save_with_keys(
             save, replica.state, replica.keyring, public_keys
         )
         await self._on_thread(partial(directory.add, saved, at_s, sealed_keys))

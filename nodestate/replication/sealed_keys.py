@@ -14,12 +14,13 @@ from nodestate.storage.encryption import Cipher
 
 
 class SnapshotWithKeys(NamedTuple):
-    """A saved snapshot, and the root keys for its header; `b""` without a public key."""
+    """A saved snapshot, and the root keys for its header: sealed, open, or neither."""
 
     saved: SavedSnapshot
     sealed_keys: bytes
+    open_keys: bytes
     missing_key_ids: list[str]
-    """The keys that variables need, and that `sealed_keys` lacks."""
+    """The keys that variables need, and that the header lacks."""
 
 
 async def save_with_keys(
@@ -27,15 +28,19 @@ async def save_with_keys(
     state: Callable[[], State],
     keyring: Keyring,
     public_keys: Sequence[str] | None,
+    may_be_open: Callable[[], bool] = lambda: False,
 ) -> SnapshotWithKeys:
-    """Save a snapshot, and seal the root keys for `public_keys`. A missing key raises nothing."""
+    """Save a snapshot, and seal the root keys for `public_keys`. A missing key raises nothing.
+
+    Without a public key, the keys are open if variables need them, and `may_be_open` says so.
+    """
     needed: set[str] = set()
     ciphers: dict[str, Cipher] = {}
 
     async def collect() -> None:
         now = state()
         needed.update(filter(now.variables_by_root_key.count, now.root_keys))
-        if public_keys:
+        if public_keys or (needed and may_be_open()):
             await keyring.fetch(now.root_keys)
             ciphers.update({one.key_id: one for one in keyring.ciphers()})
 
@@ -44,5 +49,9 @@ async def save_with_keys(
     saved = await save()
     await collect()
     lines = b"".join(one.line for one in ciphers.values())
-    sealed_keys = seal(lines, public_keys) if public_keys else b""
-    return SnapshotWithKeys(saved, sealed_keys, sorted(needed - ciphers.keys()))
+    missing = sorted(needed - ciphers.keys())
+    if public_keys:
+        return SnapshotWithKeys(saved, seal(lines, public_keys), b"", missing)
+    if may_be_open():  # ACLs may have been turned on meanwhile
+        return SnapshotWithKeys(saved, b"", lines, missing)
+    return SnapshotWithKeys(saved, b"", b"", sorted(needed))

@@ -59,7 +59,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
 
     `configuration` encodes the cluster's membership, and is opaque to this package; the entry at
     `configuration_index` set it. Only a backup has `sealed_keys`, the root keys encrypted for an
-    operator.
+    operator, or else `open_keys`, which are in the format of a keyring.
     """
 
     index: int
@@ -68,6 +68,7 @@ class SnapshotMeta(msgspec.Struct, frozen=True, kw_only=True):
     configuration_index: int = 0
     cluster_id: str = ""
     sealed_keys: bytes | msgspec.UnsetType = msgspec.UNSET
+    open_keys: bytes | msgspec.UnsetType = msgspec.UNSET
 
 
 _META: Final = msgpack_decoder(SnapshotMeta)
@@ -229,13 +230,14 @@ class SnapshotScanner:
 
 
 class KeyInserter:
-    """Copies a snapshot file that is fed to it in slices, and puts sealed keys into its header.
+    """Copies a snapshot file that is fed to it in slices, and puts these keys into its header.
 
     A damaged or incomplete file raises `SnapshotError` before the copy gets its footer.
     """
 
-    def __init__(self, sealed_keys: bytes) -> None:
-        self._sealed_keys = sealed_keys
+    def __init__(self, sealed_keys: bytes, open_keys: bytes = b"") -> None:
+        self._sealed_keys = sealed_keys or msgspec.UNSET
+        self._open_keys = open_keys or msgspec.UNSET
         self._scanner = SnapshotScanner()
         self._encoder = SnapshotEncoder()
 
@@ -244,8 +246,10 @@ class KeyInserter:
         payloads, meta = self._scanner.feed(data), self._scanner.meta
         opening = b""
         if meta is not None and self._encoder.byte_count == 0:
-            sealed = replace(meta, sealed_keys=self._sealed_keys or msgspec.UNSET)
-            opening = self._encoder.opening(sealed)
+            meta = replace(
+                meta, sealed_keys=self._sealed_keys, open_keys=self._open_keys
+            )
+            opening = self._encoder.opening(meta)
         return opening + b"".join(map(self._encoder.frame_of, payloads))
 
     def finish(self) -> bytes:

@@ -456,6 +456,7 @@ class DiskUpload:
             sha256=self._sha256.digest(),
             cluster_id=meta.cluster_id,
             state=state,
+            open_keys=meta.open_keys or b"",
         )
 
     async def pieces(self) -> AsyncIterator[bytes]:

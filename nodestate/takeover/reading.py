@@ -133,6 +133,7 @@ def _read_own(
                 loader.feed(piece)
         progress(file.tell(), byte_count)
     meta, state = scanner.finish(), loader.finish()
+    keys |= ciphers_in(meta.open_keys or b"")
     advice = f"give a server's file {KEYRING_FILE!r} with -keyring"
     if identity is not None:
         keys |= ciphers_in(unseal(meta.sealed_keys or b"", identity))

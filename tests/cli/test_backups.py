@@ -11,11 +11,12 @@ from msgspec.structs import replace
 
 from nodestate.cli.terminal import Console
 from nodestate.client import Client, files
-from nodestate.errors import ResponseError
+from nodestate.formats.sealing import new_key_pair
 from nodestate.fsm.state import State
 from nodestate.storage import snapshots
 from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.takeover.keystore import read_keyring
+from nodestate.takeover.reading import read_snapshot
 from tests.build import new_state
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META, snapshot_bytes
@@ -26,6 +27,7 @@ from tests.server.api.conftest import running_api
 from tests.server.api.guarding import KINDS, guard
 
 VARIABLE, BODY = "/v1/var/app/db", {"Items": {"password": "secret"}}
+PUBLIC, _ = new_key_pair()
 OTHER_KEY = b64encode(bytes(32)) + b"\n"
 
 
@@ -118,29 +120,80 @@ async def test_a_key_that_is_removed_during_a_save_is_in_the_keyring(
     assert needed not in keys_of(old)
 
 
-async def test_a_save_without_the_keys_writes_the_file_but_fails(old, tmp_path):
+def offline(verb):
+    return run_command(["operator", "snapshot", verb, "backup.snap"])
+
+
+async def test_without_acls_a_plain_save_is_a_whole_backup(old, new, tmp_path):
     saved = await snapshot(old, "save")
-    inspected = run_command(["operator", "snapshot", "inspect", "backup.snap"])
+    restored = await snapshot(new, "restore")
 
-    assert (saved.code, "-no-keys" in saved.hint) == (1, True)
-    assert "cannot open its 1 variable" in inspected.out
+    assert (saved.code, saved.err.count("\n"), "unsealed" in saved.err) == (0, 1, True)
+    assert (offline("verify").code, "unsealed" in offline("inspect").out) == (0, True)
+    assert not read_snapshot(tmp_path / "backup.snap").report.losses
+    assert restored.code == 0
+    assert (await new.get(VARIABLE)).json["Items"] == BODY["Items"]
+
+
+@pytest.mark.parametrize(
+    "flags",
+    ["-no-keys", "-keyring k", f"-public-key {PUBLIC}"],
+    ids=["none", "ring", "sealed"],
+)
+async def test_no_open_key_is_in_a_file_that_is_saved_with_a_flag_for_keys(
+    old, tmp_path, flags
+):
+    assert (await snapshot(old, f"save {flags}")).code == 0
+
+    assert keys_of(old).strip() not in (tmp_path / "backup.snap").read_bytes()
+
+
+@pytest.mark.parametrize("acl_enabled", [False, True])
+@pytest.mark.parametrize("public_keys", [None, (), (PUBLIC,)])
+async def test_the_server_decides_which_keys_a_download_has(acl_enabled, public_keys):
+    settings = {"acl_enabled": acl_enabled, "backup_public_keys": public_keys}
+    async with running_api(**settings) as api:
+        if acl_enabled:
+            await guard(api)
+        headers = {"X-Nomad-Token": KINDS["management"]} if acl_enabled else None
+        await api.ask("PUT", VARIABLE, BODY, headers)
+        prepare_snapshot(api)
+
+        answer = await api.ask("GET", "/v1/operator/snapshot", headers=headers)
+
+        has_open_key = keys_of(api).strip() in answer.body
+    is_unset = public_keys is None
+    assert answer.status == (412 if acl_enabled and is_unset else 200)
+    assert has_open_key is (is_unset and not acl_enabled)
+    assert (b"BEGIN AGE" in answer.body) is bool(public_keys)
+    assert answer.status == 200 or "backup_public_keys = []" in answer.text
+
+
+async def test_after_a_key_is_lost_only_a_save_without_keys_succeeds(
+    old, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(old.services.keyring, "ciphers", list)
+
+    saved = await snapshot(old, "save")
+    assert (saved.code, "-no-keys" in saved.err) == (1, True)
+    assert not (tmp_path / "backup.snap").exists()
+
     assert (await snapshot(old, "save -no-keys")).code == 0
+    assert "cannot open its 1 variable" in offline("inspect").out
 
 
-async def test_the_python_client_raises_for_a_backup_without_the_keys(old):
+async def test_the_python_client_says_if_a_backup_lacks_the_keys(old):
     prepare_snapshot(old)
-    first, second = bytearray(), bytearray()
 
     async with Client(address(old)) as client:
-        with pytest.raises(ResponseError, match="all_keys=False"):
-            await client.operator.save_snapshot(first.extend)
-        sent = await client.operator.save_snapshot(second.extend, all_keys=False)
+        whole = await client.operator.save_snapshot(len)
+        without = await client.operator.save_snapshot(len, all_keys=False)
 
-    assert (sent.lacks_keys, sent.byte_count) == (True, len(first))
+    assert (whole.lacks_keys, without.lacks_keys) == (False, True)
 
 
 async def test_variables_that_would_not_open_are_restored_only_with_consent(old, new):
-    await snapshot(old, "save")
+    await snapshot(old, "save -no-keys")
 
     at_home = await snapshot(old, "restore")
     unanswered = await snapshot(new, "restore")
@@ -164,6 +217,7 @@ async def test_a_server_with_a_public_key_seals_the_keys_into_every_snapshot(
         elsewhere = await snapshot(new, "restore -identity backup.key")
         old.replica.apply(put_variable("lost"))
         lacking = await snapshot(old, "save")
+        await snapshot(old, "save -no-keys")
 
     assert (saved.code, saved.err, at_home.code, elsewhere.code) == (0, "", 0, 0)
     assert (await new.get(VARIABLE)).json["Items"] == BODY["Items"]
@@ -175,7 +229,7 @@ async def test_a_server_with_a_public_key_seals_the_keys_into_every_snapshot(
 @pytest.mark.sweep
 @pytest.mark.parametrize("content", [b"", b"\xff no key", OTHER_KEY, None])
 async def test_a_wrong_keyring_changes_nothing(old, new, tmp_path, content):
-    await snapshot(old, "save")
+    await snapshot(old, "save -no-keys")
     if content is not None:
         (tmp_path / "keys").write_bytes(content)
 
@@ -191,7 +245,7 @@ async def test_an_empty_keyring_cannot_restore_a_snapshot_with_variables(
 ):
     await snapshot(new, "save -keyring keys")
     own = await snapshot(new, "restore -keyring keys")
-    await snapshot(old, "save")
+    await snapshot(old, "save -no-keys")
     other = await snapshot(new, "restore -keyring keys")
 
     assert (own.code, own.err, other.code) == (0, "", 1)
@@ -226,7 +280,7 @@ async def test_a_keyring_is_the_same_however_an_editor_saved_it(
     path, both = tmp_path / "keys", keys_of(old) + OTHER_KEY
     edited = EDITORS[editor](both.decode())
     path.write_bytes(edited)
-    await snapshot(old, "save")
+    await snapshot(old, "save -no-keys")
 
     assert b"".join(one.line for one in read_keyring(path).values()) == both
     assert (await snapshot(new, "restore -keyring keys")).code == 0
@@ -376,7 +430,7 @@ async def test_restoring_a_foreign_snapshot_needs_an_answer_with_or_without_a_te
 
 async def test_restoring_the_clusters_own_snapshot_does_not_prompt(old, monkeypatch):
     monkeypatch.setattr(Console, "is_interactive", True, raising=False)
-    await snapshot(old, "save")
+    await snapshot(old, "save -no-keys")
 
     ran = await snapshot(old, "restore")
 
@@ -404,7 +458,7 @@ async def test_verify_counts_what_would_be_restored_and_shows_no_secret(old):
 
 
 async def test_verify_needs_no_keyring_without_variables(new):
-    await snapshot(new, "save")
+    await snapshot(new, "save -no-keys")
 
     assert verify().code == 0
 
@@ -428,7 +482,7 @@ def test_a_snapshot_with_only_a_job_or_a_node_is_not_called_empty(tmp_path, tabl
 
 @pytest.mark.parametrize("line", ["", "-keyring keys", "-json"])
 async def test_verify_fails_and_names_a_variable_without_its_key(old, tmp_path, line):
-    await snapshot(old, "save")
+    await snapshot(old, "save -no-keys")
     (tmp_path / "keys").write_bytes(OTHER_KEY)
 
     ran = verify(line)

@@ -61,7 +61,10 @@ NOT_UNSEALED: Final = "Error opening the sealed keys"
             "public-key",
             "seal those keys for this age key, and not the server's; may be repeated",
         ),
-        switch("no-keys", "succeed even if the backup cannot restore variables"),
+        switch(
+            "no-keys",
+            "save no unsealed key, even if the backup then cannot restore variables",
+        ),
     ],
 )
 async def _save(
@@ -69,8 +72,8 @@ async def _save(
 ) -> None:
     """Back up the cluster's state to a file.
 
-    A backup that lacks the keys of its variables is written, but fails the
-    command.
+    The command fails if the backup could not restore its variables. Without ACLs
+    and a public key, the file has their keys unsealed.
     """
     keyring, console = session.args.keyring, session.console
     if (
@@ -94,7 +97,7 @@ async def _save(
                 _counted(session, write),
                 stale=session.args.stale,
                 keyring=save_keys,
-                all_keys=False,
+                all_keys=keyring is None and not session.args.no_keys,
             )
     targets = [file] if keyring is None else [file, keyring]
     # These lines would corrupt a target that is standard output, or a pipe that leads there.
@@ -105,8 +108,7 @@ async def _save(
     if sent.lacks_keys and not session.args.no_keys:
         raise CommandError(
             f"{file} was written, but lacks keys that its variables need",
-            hint="save the keys with -keyring FILE or -public-key KEY, bring them back if they "
-            "are lost, or do without by -no-keys",
+            hint="bring the lost keys back, or do without by -no-keys",
         )
 
 
@@ -303,6 +305,8 @@ def _inspect(session: Session, file: str) -> None:
     ]
     if found.meta.sealed_keys:
         rows.append(("Keyring", "sealed in the file: -identity opens it"))
+    elif found.meta.open_keys:
+        rows.append(("Keyring", "in the file, unsealed"))
     elif found.state.variables:
         variables = counted(len(found.state.variables), "variable")
         needs = ", ".join(found.key_ids())
@@ -336,6 +340,7 @@ def _description(found: SnapshotFile) -> dict[str, object]:
         "Tables": found.tables,
         "NeededKeyIDs": found.key_ids(),
         "HasSealedKeys": bool(found.meta.sealed_keys),
+        "HasOpenKeys": bool(found.meta.open_keys),
     }
 
 
@@ -360,6 +365,7 @@ def _verify(session: Session, file: str) -> None:
     with error_prefix("Error reading the keyring"):
         ciphers = {} if keyring is None else read_keyring(keyring)
     found = _read(path)
+    ciphers |= ciphers_in(found.meta.open_keys or b"")
     sealed = found.meta.sealed_keys or b""
     if identity := identity_file(session):
         with error_prefix(NOT_UNSEALED):

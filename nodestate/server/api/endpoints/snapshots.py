@@ -22,7 +22,6 @@ from nodestate.fsm.state import State
 from nodestate.fsm.variables import may_write_with, retired_key_ids
 from nodestate.interfaces import (
     Recovery,
-    SavedSnapshot,
     SnapshotUpload,
     UploadedSnapshot,
 )
@@ -35,7 +34,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Refused
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
-from nodestate.replication.sealed_keys import save_with_keys
+from nodestate.replication.sealed_keys import SnapshotWithKeys, save_with_keys
 from nodestate.server.api import call as api_call, request
 from nodestate.server.api.call import HttpBackend, HttpCall, index_line
 from nodestate.server.api.replies import (
@@ -84,6 +83,20 @@ SNAPSHOT_S_MAX: Final = 60.0
 NOT_SEALED: Final = (
     f"{KEYS_APART} variables in a new cluster: the server has no backup_public_keys"
 )
+NOT_WANTED: Final = (
+    "the snapshot lacks the keys of its variables, since backup_public_keys = []"
+)
+KEYS_OPEN: Final = (
+    "the snapshot has the keys of its variables, unsealed: "
+    "to seal them, give the servers backup_public_keys"
+)
+NOT_SAVED: Final = (
+    "not saved, since the snapshot could not restore its variables: {}; or do without them by "
+    "all_keys=false, 'snapshot save -no-keys', or the setting backup_public_keys = []"
+)
+HOW_TO_SEAL: Final = (
+    "give the servers backup_public_keys, or 'snapshot save' -public-key or -keyring"
+)
 
 
 # Save
@@ -96,25 +109,41 @@ async def save_snapshot(call: HttpCall) -> Reply:
     has every token's secret. The file is streamed twice, first for its digest, and
     never held in memory.
 
-    A snapshot that lacks keys is sent all the same, since it may be the last copy of the jobs. Its
-    warning tells our clients that the backup is not whole.
+    A 200 is a whole backup, unless the request or the settings do without the keys. Without ACLs,
+    whoever can save the file can read every variable, so its keys need no seal.
     """
-    backend, has_keyring = call.backend, request.read_flag(call.query, "keyring")
+    backend, public_keys = call.backend, call.backend.config.backup_public_keys
+    has_keyring = request.read_flag(call.query, "keyring")
+    does_without = "all_keys" in call.query and not request.read_flag(
+        call.query, "all_keys"
+    )
+    needs_keys = not (has_keyring or does_without or public_keys == ())
     is_current = await _catch_up(call)
     with backend.limit("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX):
         try:
-            saved, sealed_keys, missing = await save_with_keys(
+            made = await save_with_keys(
                 partial(backend.admin.save_snapshot, deadline_s=SNAPSHOT_S_MAX),
                 backend.view.state,
                 backend.keyring,
-                backend.config.backup_public_keys,
+                public_keys,
+                may_be_open=lambda: needs_keys and not backend.has_acls,
             )
-            pieces = partial(_pieces, backend, saved, sealed_keys)
+            saved, missing = made.saved, made.missing_key_ids
+            lost = f"{KEYS_MISSING}: {_some(missing)}"
+            if missing and needs_keys:
+                is_lost = public_keys or not backend.has_acls
+                cure = f"{lost}; bring them back" if is_lost else HOW_TO_SEAL
+                raise ProblemError(Problem(412, NOT_SAVED.format(cure)))
+            pieces = partial(_pieces, backend, made)
             digest, byte_count = await _digest_and_size(pieces())
         except SnapshotError as error:
             raise ProblemError(Problem(500, f"snapshot failed: {error}")) from error
-    if missing and not has_keyring:
-        call.warn(f"{KEYS_MISSING}: {_some(missing)}" if sealed_keys else NOT_SEALED)
+    if made.open_keys:
+        call.warn(KEYS_OPEN)
+    elif missing and does_without and not has_keyring:
+        call.warn(lost if public_keys else NOT_SEALED)
+    elif missing and not has_keyring:
+        call.warn(NOT_WANTED)
     options = replace(call.read_options(), is_consistent=is_current)
     headers = (
         BYTES_TYPE
@@ -188,11 +217,10 @@ async def _digest_and_size(pieces: AsyncIterator[bytes]) -> tuple[bytes, int]:
     return base64.b64encode(sha256.digest()), byte_count
 
 
-async def _pieces(
-    backend: HttpBackend, saved: SavedSnapshot, sealed_keys: bytes
-) -> AsyncIterator[bytes]:
-    """Yield the file, with any `sealed_keys` in its header; `SnapshotError` if it ends early."""
-    inserter = KeyInserter(sealed_keys) if sealed_keys else None
+async def _pieces(backend: HttpBackend, made: SnapshotWithKeys) -> AsyncIterator[bytes]:
+    """Yield the file, with any keys in its header; `SnapshotError` if it ends early."""
+    saved, has_keys = made.saved, made.sealed_keys or made.open_keys
+    inserter = KeyInserter(made.sealed_keys, made.open_keys) if has_keys else None
     offset = 0
     while offset < saved.byte_count:
         length = min(WRITE_SLICE_BYTES, saved.byte_count - offset)
@@ -285,9 +313,10 @@ async def restore_snapshot(call: HttpCall) -> Reply:
         try:
             keyring = await _receive(call, upload, keyring_bytes or 0)
             uploaded = await upload.finish()
-            ciphers = (
-                {} if keyring_bytes is None else _its_keys(uploaded.state, keyring)
-            )
+            ciphers = {}
+            if keyring_bytes is not None or uploaded.open_keys:
+                keyring += b"\n" + uploaded.open_keys
+                ciphers = _its_keys(uploaded.state, keyring)
             unreadable = await _unreadable(backend, uploaded.state, ciphers)
             foreign = _foreign(call, uploaded)
             _refuse_unasked(call, demands, foreign, unreadable)
@@ -581,12 +610,17 @@ ROUTES: Final = (
                 *READING,
                 switch(
                     "keyring",
-                    "The caller saves the keyring too: leave out the warning.",
+                    "The caller saves the keyring too, so the snapshot needs no keys.",
+                ),
+                switch(
+                    "all_keys",
+                    "Whether to refuse, with 412, a snapshot that could not restore its variables; "
+                    "on unless `false`, which also leaves out unsealed keys.",
                 ),
             ),
             answer=FILE,
             answer_headers=(*OF_READ, DIGEST),
-            errors=(503,),
+            errors=(412, 503),
         ),
         audit=Audit.SECRETS,
     ),
