@@ -31,8 +31,6 @@ export const mayBeOld = () => isLeaderless() || isCutOff();
 export let diagnosis = { Findings: [] };
 export const alarms = () =>
   diagnosis.Findings.filter((one) => ["critical", "warning"].includes(one.Severity));
-/** Only a cluster of `nodestate up` has any. */
-export const injectedFaults = () => diagnosis.Faults ?? [];
 export const pause = () => alarms().find((one) => one.Check === "scheduler-paused");
 
 addEventListener("signout", () => {
@@ -83,7 +81,7 @@ const isAway = (name) =>
   diagnosis.Findings.some((one) => one.Check === "server-away" && one.Server === name);
 
 function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
-  const faults = injectedFaults().filter((one) => one.Server === name);
+  const faults = (diagnosis.Faults ?? []).filter((one) => one.Server === name);
   const find = (kind, suffix) =>
     metrics?.[kind].find((one) => one.Name === `${PREFIX}${suffix}`);
   const gauge = (name) => find("Gauges", name)?.Value ?? 0;

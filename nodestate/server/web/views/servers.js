@@ -2,7 +2,7 @@
 import { join, number, span } from "../format.js";
 import { html } from "../html.js";
 import { currentOrigin } from "../live/api.js";
-import { alarms, diagnosis, injectedFaults, roleIn, samples } from "../live/servers.js";
+import { alarms, diagnosis, roleIn, samples } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { link } from "../route.js";
 import { Log } from "./log.js";
@@ -96,7 +96,7 @@ const stateOf = (fault) => withTimeLeft(fault.State, fault);
 
 /** A row for each sender and a column for each receiver, while a fault hits any link. */
 function Links({ names }) {
-  const faults = injectedFaults().filter((one) => one.Links.length);
+  const faults = (diagnosis.Faults ?? []).filter((one) => one.Links.length);
   if (!faults.length) return null;
   function cell(sender, receiver) {
     if (sender === receiver) return "";
