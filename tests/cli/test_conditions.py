@@ -84,6 +84,13 @@ async def test_a_nodes_own_secret_may_set_and_clear_its_conditions():
             assert api.replica.state().nodes[KEY].is_unhealthy is is_unhealthy
 
 
+async def test_clearing_a_missing_condition_fails_only_if_the_node_has_another(run):
+    assert (await run("node condition clear web1 fan")).code == 0
+
+    await run("node condition set -unhealthy web1 fan")
+    assert "it has fan" in (await run("node condition clear web1 fna")).err
+
+
 async def test_condition_set_finds_a_node_whose_name_looks_like_an_id(api, run):
     await api.register(Name=UNKNOWN_ID)
 
@@ -101,7 +108,6 @@ async def test_condition_set_finds_a_node_whose_name_looks_like_an_id(api, run):
         ("set -healthy -ttl 1ms web1 disk", "TTL_NS_MIN"),
         ("set -healthy web1 a/b", "invalid condition"),
         ("set -healthy web9 disk", "web9"),
-        ("clear web1 disk", "has no condition disk; it has none"),
         ("list web1 web2", "one or no arguments"),
     ],
 )

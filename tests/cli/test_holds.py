@@ -74,13 +74,34 @@ async def test_hold_release_records_its_reason_and_says_whether_each_node_is_ope
 
 
 @pytest.mark.slow
-async def test_hold_release_changes_nothing_if_a_named_node_has_no_hold(api, run):
+async def test_hold_release_changes_nothing_if_a_named_node_has_only_another_hold(
+    api, run
+):
     await run("node hold add web1")
+    await run("node hold add -owner bob web2")
 
     assert "ann has no hold" in (await run("node hold release web1 web2")).err
-    assert await owners(api) == [["ann"], []]
+    assert await owners(api) == [["ann"], ["bob"]]
     ran = await run("node hold release -filter", "Name != x", typed="y\n")
     assert "release 1 node?" in ran.out
+    assert await owners(api) == [[], ["bob"]]
+    assert (await run("node hold release -yes -filter", "Name != x")).code == 1
+
+
+@pytest.mark.parametrize(
+    ("words", "code"),
+    [
+        (["node hold release web1"], 0),
+        (["node hold release -json web1"], 0),
+        (["node hold release -filter", "Name != x"], 0),
+        (["node purge -filter", 'Status == "down"'], 0),
+        (["node drain -enable -yes -filter", 'Status == "down"'], 1),
+    ],
+)
+async def test_a_command_succeeds_if_the_state_is_as_asked_and_nothing_else_can_be_meant(
+    api, run, words, code
+):
+    assert (await run(*words)).code == code
     assert await owners(api) == [[], []]
 
 

@@ -89,8 +89,9 @@ async def _clear(session: Session, client: Client, node: str, condition: str) ->
     """Remove a condition from a node."""
     found = await _find(session, client, node)
     written = await client.nodes.clear_condition(found.id, condition)
-    if not written.index and found.condition(condition) is None:
-        known = ", ".join(found.conditions or ()) or "none"
+    # If the node has no condition at all, no other one can have been meant.
+    if not written.index and found.conditions and found.condition(condition) is None:
+        known = ", ".join(found.conditions)
         raise CommandError(
             f'Node "{found.id}" has no condition {condition}; it has {known}'
         )

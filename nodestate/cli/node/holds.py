@@ -187,15 +187,16 @@ async def _release(session: Session, client: Client, *nodes: NodeName) -> None:
     args, owner, doing = session.args, _owner(session), "Error releasing hold"
     check_choice(session, nodes, NODES_OR_FILTER)
     choice = await choose_nodes(session, client, nodes, doing)
-    held = [one for one in choice.reads if hold_of(one.value, owner)]
-    if args.filter and not held:
-        raise CommandError(f"{owner} has no hold on a node that matches the filter")
-    for node in () if args.filter else choice.nodes:
-        if hold_of(node, owner) is None:
-            raise CommandError(f"{owner} has no hold. {_standing(node)}")
-    choice = replace(choice, reads=held)
+    # Where no node has any hold, no other owner can have been meant.
     if args.filter:
+        held = [one for one in choice.reads if hold_of(one.value, owner)]
+        if not held and any(node.holds for node in choice.nodes):
+            raise CommandError(f"{owner} has no hold on a node that matches the filter")
+        choice = replace(choice, reads=held)
         choice.confirm("release", "Canceling release")
+    for node in choice.nodes:
+        if node.holds and hold_of(node, owner) is None:
+            raise CommandError(f"{owner} has no hold. {_standing(node)}")
     await _write(
         client,
         choice,

@@ -76,7 +76,7 @@ class NodeChoice(msgspec.Struct, frozen=True):
         `work_counts` has, by node id, how many allocations the change would end.
         """
         session, nodes = self.session, self.nodes
-        if not self.needs_confirmation:
+        if not (nodes and self.needs_confirmation):
             return
         if self.is_single:
             (node,) = nodes
@@ -125,6 +125,8 @@ class NodeChoice(msgspec.Struct, frozen=True):
         if is_json:
             shown = answers[0] if self.is_single else answers
             console.output(as_json(encode_json(shown)))
+        elif not answers:
+            console.output("No node had to be changed")
         console.end_changes()
         return answers
 
@@ -137,6 +139,7 @@ async def choose_nodes(
     *,
     prefers_living: bool = True,
     may_guess: bool = False,
+    may_be_empty: bool = False,
 ) -> NodeChoice:
     """Find all the nodes before any is changed, so that a wrong name changes nothing.
 
@@ -162,7 +165,7 @@ async def choose_nodes(
                 )
                 for name in names
             ]
-    if not reads:
+    if not (reads or may_be_empty):
         raise CommandError("No nodes match the filter")
     return NodeChoice(
         session, list({one.value.id: one for one in reads}.values()), names

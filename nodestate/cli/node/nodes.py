@@ -552,6 +552,7 @@ async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
         doing,
         prefers_living=False,
         may_guess=not session.args.yes,
+        may_be_empty=True,
     )
     with error_prefix(doing):
         counts = {
