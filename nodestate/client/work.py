@@ -436,7 +436,7 @@ class Evaluations(Part):
         filter: str = "",  # noqa: A002  as in lists
         idempotency_key: str = "",
     ) -> EvaluationsCounted:
-        """Delete evaluations by id, or by a filter over all namespaces.
+        """Delete evaluations by id, or by a filter over the client's namespace, or else all.
 
         The evaluation broker must be paused (`pause_eval_broker`). An evaluation is kept if its
         job is neither stopped, dead nor gone, and one of its allocations is running, is unknown,

@@ -235,7 +235,18 @@ async def test_the_bootstrap_secret_may_come_from_a_file_or_stdin(
     assert missing.err.startswith("Error reading bootstrap token: ")
 
 
+async def test_no_token_is_created_with_a_policy_that_does_not_exist(scripted, run):
+    scripted.on("/v1/acl/policy/no-biling", Answer("not found", status=404))
+
+    ran = await run("acl token create -policy no-biling")
+
+    assert (ran.code, 'no policy "no-biling"' in ran.err) == (1, True)
+    assert scripted.bodies("/v1/acl/token") == []
+
+
 async def test_token_create_sends_its_flags_in_the_request(scripted, run):
+    for name in ("reader", "writer"):
+        scripted.on(f"/v1/acl/policy/{name}", Answer({"Name": name}))
     scripted.on("/v1/acl/token", Answer(token()))
 
     ran = await run(
@@ -245,7 +256,7 @@ async def test_token_create_sends_its_flags_in_the_request(scripted, run):
 
     assert ran.code == 0
     assert f"Secret ID    = {SECRET}" in ran.out
-    (asked,) = scripted.asked
+    asked = scripted.asked[-1]
     assert asked.body == {
         "Name": "ops",
         "Type": "client",

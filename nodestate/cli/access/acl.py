@@ -1,6 +1,8 @@
 """The `acl` commands, which manage policies, roles and tokens."""
 
 import argparse
+from collections.abc import Collection
+from http import HTTPStatus
 from typing import Annotated, Final
 
 from msgspec.structs import astuple
@@ -10,6 +12,7 @@ from nodestate.cli.session import CommandError, Session, command, error_prefix
 from nodestate.cli.terminal import NONE, columns, go_time, pairs, yes_no
 from nodestate.client import Client, Query
 from nodestate.client.acl import RoleSpec, Token, TokenSpec
+from nodestate.errors import ResponseError
 from nodestate.model.acl import CLIENT, ACLRole, JobACL, PolicyLink, RoleLink
 from nodestate.model.job import DEFAULT_NAMESPACE
 
@@ -124,6 +127,7 @@ async def _bootstrap(session: Session, client: Client, path: str | None = None) 
 async def _create_token(session: Session, client: Client) -> None:
     """Create a token."""
     args = session.args
+    await _require_policies(client, args.policy)
     spec = TokenSpec(
         name=args.name,
         type=args.type,
@@ -134,6 +138,23 @@ async def _create_token(session: Session, client: Client) -> None:
     )
     token = await client.acl.create_token(spec, idempotency_key=session.ids.new_id())
     show_token(session, token)
+
+
+async def _require_policies(client: Client, names: Collection[str]) -> None:
+    """Refuse a policy that does not exist: a misspelt one would not deny what it is meant to.
+
+    The servers take such a token, as Nomad's do, since tools may write the policy afterwards.
+    """
+    for name in sorted(names):
+        try:
+            await client.acl.policy(name)
+        except ResponseError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            raise CommandError(
+                f'There is no policy "{name}"',
+                hint="'nodestate acl policy apply' creates one",
+            ) from None
 
 
 def _roles(args: argparse.Namespace) -> list[RoleLink]:
@@ -211,6 +232,7 @@ async def _update_token(
     args = session.args
     with error_prefix("Error fetching token"):
         known = await client.acl.token(accessor_id)
+    await _require_policies(client, {*args.policy} - {*(known.policies or ())})
     spec = TokenSpec(
         accessor_id=known.accessor_id,
         name=args.name or known.name,

@@ -14,7 +14,12 @@ from nodestate.client import Client
     "-filter 'JobID == \"web\"'",
     does="destroy",
     flags=[
-        Flag("filter", "<expression>", "all that match, in any namespace", default=""),
+        Flag(
+            "filter",
+            "<expression>",
+            "all that match, in the given namespace or else in all",
+            default="",
+        ),
         switch("yes", "do not ask for confirmation"),
     ],
     error_prefix="Error deleting evaluations",
@@ -30,7 +35,9 @@ async def _delete(
     if len(ids) + bool(args.filter) != 1:
         raise session.refuse("This command takes either one <evaluation> or -filter")
     if args.filter and not args.yes:
-        doing = "delete the evaluations that match, in all namespaces"
+        is_named = client.namespace and not session.is_in_all_namespaces
+        where = f'namespace "{client.namespace}"' if is_named else "all namespaces"
+        doing = f"delete the evaluations that match, in {where}"
         confirm(session, doing, "Cancelling eval delete")
     deleted = await client.evaluations.delete(*ids, filter=args.filter)
     session.console.output(f"Deleted {counted(deleted.count, 'evaluation')}")

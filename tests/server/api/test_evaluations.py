@@ -119,6 +119,20 @@ async def test_a_filter_deletes_in_batches_and_skips_what_is_in_use(api, monkeyp
     assert (repeated.index, await count(api)) == (answer.index, 6)
 
 
+@pytest.mark.parametrize(("namespace", "left"), [("staging", 1), ("*", 0), ("", 0)])
+async def test_a_filter_deletes_only_in_the_namespace_that_is_named(
+    api, namespace, left
+):
+    for name in ("staging", "prod"):
+        await submit(api, "db", Namespace=name)
+    await pause(api)
+
+    path = f"/v1/evaluations?namespace={namespace}"
+    await api.ask("DELETE", path, {"Filter": "Priority == 50"})
+
+    assert await count(api, "namespace=prod") == len(evaluations(api)) == left
+
+
 @pytest.mark.parametrize(("batches", "status"), [(0, 503), (1, 504), (2, 504)])
 async def test_an_evaluation_deletion_that_loses_the_leader_after_a_batch_is_504_not_503(
     api, monkeypatch, batches, status

@@ -292,3 +292,22 @@ async def test_a_system_job_whose_canaries_promote_themselves_runs_with_a_warnin
     answer = await api.put("/v1/jobs", {"Job": job})
 
     assert "canary is ignored in a system job" in answer.json["Warnings"]
+
+
+@pytest.mark.parametrize(
+    ("path", "own", "status"),
+    [
+        ("jobs?namespace=staging", "prod", 400),
+        ("jobs?namespace=default", "prod", 400),
+        ("job/web/plan?namespace=staging", "prod", 400),
+        ("jobs?namespace=staging", "default", 200),
+        ("jobs?namespace=prod", "prod", 200),
+        ("validate/job?namespace=staging", "prod", 200),
+    ],
+)
+async def test_a_job_is_not_put_into_another_namespace_than_it_names(
+    api, path, own, status
+):
+    answer = await api.put(f"/v1/{path}", {"Job": job_body("web", Namespace=own)})
+
+    assert answer.status == status

@@ -83,7 +83,7 @@ from nodestate.server.api.shapes import (
     shown_evaluation,
 )
 from nodestate.server.calls.agents import allocations_of, refuse_former_agent
-from nodestate.server.calls.options import Query, ReadOptions
+from nodestate.server.calls.options import ALL_NAMESPACES, Query, ReadOptions
 from nodestate.server.calls.permissions import (
     ALLOCATION_LIFECYCLE,
     ALLOCATION_READ,
@@ -407,10 +407,13 @@ async def delete_evaluations(call: HttpCall) -> Reply:
         )
     ids = tuple(dict.fromkeys(record_id(one, EVALUATION) for one in sent.eval_ids))
     wanted = filter_of(sent.filter, FilteredEvaluation)
+    namespace = ALL_NAMESPACES
+    if call.query.get("namespace"):
+        namespace = request.read_namespace(call.query, may_be_all=True)
     await call.prepare_write()
     count = 0
     if wanted is not None:
-        count, ids = await _delete_all_but_last_batch(call, wanted)
+        count, ids = await _delete_all_but_last_batch(call, namespace, wanted)
     command = DeleteEvaluations(ids=ids, at_ns=call.backend.clock.now_ns())
     with writing_batch(is_partly_written=count > 0):
         index = (await call.propose(command)).index
@@ -419,7 +422,7 @@ async def delete_evaluations(call: HttpCall) -> Reply:
 
 
 async def _delete_all_but_last_batch(
-    call: HttpCall, wanted: Filter
+    call: HttpCall, namespace: str, wanted: Filter
 ) -> tuple[int, tuple[str, ...]]:
     """Delete the matching evaluations that are safe to delete, except for the last batch.
 
@@ -430,7 +433,7 @@ async def _delete_all_but_last_batch(
     if call.has_used_key():
         # A retry must not delete evaluations that have come to match since the first request.
         return 0, ()
-    selection = Selection(is_wanted=wanted.matches)
+    selection = Selection(namespace, is_wanted=wanted.matches)
     _, page = await backend.lists[views.EVALUATIONS].page(
         backend.view.state(), selection
     )
@@ -605,6 +608,7 @@ ROUTES: Final = (
         write_of(
             "Delete evaluations, while the broker is paused",
             EvaluationsCounted,
+            Parameter("namespace", "A filter deletes only there; in all if left out."),
             body=EvaluationsSent,
         ),
     ),

@@ -43,7 +43,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.decoding import value_at
 from nodestate.model.event import JobRegistered
-from nodestate.model.job import PRIORITY_MAX, Job, JobKey
+from nodestate.model.job import DEFAULT_NAMESPACE, PRIORITY_MAX, Job, JobKey
 from nodestate.model.outcome import NODE_POOL_OF_JOB_NOT_FOUND, Refused
 from nodestate.model.text import fault_list
 from nodestate.planning.forecast import dry_run, forecast
@@ -55,6 +55,7 @@ from nodestate.planning.updates import as_stored, repeats_old_version, with_know
 from nodestate.planning.views import JobViews
 from nodestate.server.api import job_sources, request
 from nodestate.server.api.call import (
+    TWO_NAMESPACES,
     HttpCall,
     index_line,
     no_effect,
@@ -222,8 +223,8 @@ async def _job_in_namespace(
 ) -> Submission:
     """Decode a job, settle its namespace, and require `capability` in that namespace.
 
-    The namespace in the request wins. If the request names none, the job's own applies, so the
-    permission can be checked only after the job is decoded.
+    If the request names no namespace, the job's own applies, so the permission can be checked only
+    after the job is decoded. A job's `default` yields to the request's, since parsers fill it in.
     """
     namespace = request.read_namespace(call.query)
     state = call.backend.view.state()
@@ -246,6 +247,12 @@ async def _job_in_namespace(
         if token:
             call.warn(no_effect("field", f"Job.{key}"))
     if call.query.get("namespace", ""):
+        # `nomad job validate` sends the shell's namespace, whatever the job names.
+        if capability is not READ_JOB and job.namespace not in {
+            namespace,
+            DEFAULT_NAMESPACE,
+        }:
+            raise RequestError(TWO_NAMESPACES)
         job = replace(job, namespace=namespace)
     request.check_namespace(job.namespace)
     await _permit_in(call, job.namespace, capability)
