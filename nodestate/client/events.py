@@ -14,7 +14,7 @@ from nodestate.client.reads import check_strings, nonempty_strings
 from nodestate.client.transport import PAUSE_S_MIN, Part, Transport
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.wire.events import EventsStreamed, GapShown
-from nodestate.wire.positions import Position, parse_position, position_after
+from nodestate.wire.positions import UNNAMED, Position, parse_position, position_after
 
 SILENCE_S_MAX: Final = 35.0
 """Servers send a heartbeat every 25 seconds; Nomad sends one every 30."""
@@ -171,9 +171,8 @@ class _Cursor:
             if await self._calls.turn_back(head, self._cluster_id, stream.address):
                 await self._calls.clock.sleep(PAUSE_S_MIN)
                 raise ServerLeftError
-            is_other_cluster = differ(head.cluster_id, self._cluster_id)
-            self._cluster_id = head.cluster_id or self._cluster_id
-            if is_other_cluster:
+            earlier_id, self._cluster_id = self._cluster_id, head.cluster_id or UNNAMED
+            if differ(earlier_id, self._cluster_id):
                 wanted_index = self.next_index
                 self.next_index = head.index() + 1
                 gap = GapShown(wanted_index=wanted_index, next_index=self.next_index)

@@ -12,7 +12,7 @@ from nodestate.model.text import excerpt
 POSITION_HEADER: Final = "X-Nodestate-Position"
 OLDEST: Final = "0"
 """Stands for the position before the oldest event that is kept, in any cluster."""
-_UNNAMED: Final = "unnamed"
+UNNAMED: Final = "unnamed"
 """Stands for a cluster that tells no id, as Nomad does. No cluster of nodestate has this id."""
 _POSITION: Final = re.compile(r"([0-9]{1,19})@([0-9A-Za-z-]{1,64})")
 
@@ -29,7 +29,7 @@ class Position(NamedTuple):
 
 def position_after(index: int, cluster_id: str) -> str:
     """Return the position of a reader that has seen all events up to `index`."""
-    return f"{index}@{cluster_id or _UNNAMED}"
+    return f"{index}@{cluster_id or UNNAMED}"
 
 
 def parse_position(text: str) -> Position:

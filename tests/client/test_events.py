@@ -222,3 +222,16 @@ def test_an_unfinished_stream_logs_nothing_when_the_event_loop_ends(caplog, is_k
     asyncio.run(hear_one())
 
     assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    ("cluster", "is_gap"), [("f7476465", True), ("unnamed", False)]
+)
+async def test_a_position_of_nodestate_gives_a_gap_in_nomad(cluster, is_gap):
+    """Like Nomad, the scripted server names no cluster."""
+    async with serving(Server([line(7, "a")])) as client:
+        stream = client.events.stream("Node", after=f"5@{cluster}")
+        entry = await anext(stream)
+        await stream.close()
+
+    assert (bool(entry.gap), entry.position.endswith("@unnamed")) == (is_gap, True)
