@@ -20,8 +20,8 @@ class HistoryOptions(TypedDict, total=False):
 
     `by` is an actor or a token's name. `text` is searched for in reasons, operations, names and
     ids, and `value` in the changed fields. `since` and `until` are in RFC 3339 if given as
-    strings. Pass an answer's `next_token` to get the next page, or its stored `position` as `after`
-    to get the later entries.
+    strings. Pass an answer's `next_token` to get the next page, or the first page's `position` as
+    `after` to get the later entries.
     """
 
     by: str

@@ -108,7 +108,7 @@ class Read[T](msgspec.Struct, frozen=True, kw_only=True):
     of this answer's warnings, even those that `on_warning` was given before. For a list that
     takes `since`, such as `agents.allocations`, `cursor` is the next `since`, and
     `is_partial` says that the value has only the changes. `position` is the `after` of an event
-    stream with all later changes.
+    stream with all later changes; only a list's first page has one.
     """
 
     value: T

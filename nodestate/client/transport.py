@@ -436,6 +436,10 @@ class Transport:
             at_index = reply.headers.get(AT_INDEX_HEADER)
             if query.is_past and at_index is None:  # Nomad ignores the parameters
                 raise ResponseError(501, NO_PAST)
+            position = reply.position
+            if at_index is not None:
+                position = position_after(int(at_index), reply.cluster_id)
+            is_later_page = (parameters or {}).get("next_token")
             return Read(
                 value=reply.decoded(kind),
                 body=reply.body,
@@ -452,9 +456,7 @@ class Transport:
                 cursor=reply.headers.get(CURSOR_HEADER, ""),
                 is_partial=PARTIAL_HEADER in reply.headers,
                 cluster_id=reply.cluster_id,
-                position=reply.position
-                if at_index is None
-                else position_after(int(at_index), reply.cluster_id),
+                position="" if is_later_page else position,
             )
 
         return self._reading(partial(ask_until_changed, ask, self.clock), query)

@@ -85,6 +85,15 @@ def test_a_stored_position_resumes_in_its_cluster_and_gives_a_gap_in_another(
         assert first_after(gap.position).events[0].record(dict)["Name"] == "later"
 
 
+def test_a_later_page_has_no_position():
+    with simulated_cluster(1) as cluster:
+        cluster.add_node(), cluster.add_node()
+        first = cluster.client.nodes.list.answer(per_page=1)
+        later = cluster.client.nodes.list.answer(next_token=first.next_token)
+
+    assert (bool(first.position), later.position) == (True, "")
+
+
 @pytest.mark.parametrize(
     ("options", "error"),
     [

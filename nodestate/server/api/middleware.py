@@ -416,10 +416,11 @@ def _position_line(call: HttpCall, reply: Reply, applied_index: int) -> bytes:
     """Return the header with the position behind which a read's answer lacks the changes.
 
     `applied_index` is from before the read. The answer's own index alone could be so old that a
-    stream from there has a gap, again and again. A read of the past has no position.
+    stream from there has a gap, again and again. A read of the past has no position. Nor has a
+    later page: a stream from there would skip the changes to the pages that were read before it.
     """
     found = _INDEX_LINE.search(reply.headers)
-    if found is None or call.query.get("at") or call.query.get("at_index"):
+    if found is None or any(map(call.query.get, ("at", "at_index", "next_token"))):
         return b""
     index = max(applied_index, int(found[1]))
     position = position_after(index, call.backend.admin.cluster_id)

@@ -188,6 +188,17 @@ async def test_the_position_of_a_list_that_has_not_changed_for_long_gives_no_gap
         assert await stream.raw_line() == b"{}"
 
 
+@pytest.mark.parametrize("path", ["/v1/nodes?per_page=1", "/v1/history?per_page=1"])
+async def test_only_the_first_page_has_a_position(api, path):
+    """A stream from a later page's position would skip the changes to the pages before it."""
+    for number in range(2):
+        await api.register(f"f7476465-4d6e-40de-8c7a-00000000000{number}")
+    token = (await api.get(path)).headers["x-nomad-nexttoken"]
+
+    assert await position_of(api, path)
+    assert await position_of(api, f"{path}&next_token={token}") is None
+
+
 @pytest.mark.parametrize("query", ["after=5", "after=5.ab", "after=5@a&index=6"])
 async def test_a_malformed_or_doubled_position_is_refused(api, query):
     answer = await api.get(f"{PATH}?{query}")
