@@ -219,6 +219,8 @@ def _parse_topic(text: str) -> tuple[str, Keys]:
             "Invalid topic query: error parsing topics: "
             f"Invalid key value pair for topic, topic: {text[:LONG_SHOWN_MAX]}"
         )
+    if "," in topic:
+        raise RequestError(f"unknown topic {excerpt(topic)}: repeat `topic` for each")
     if meant := _misspelt_topic(topic):
         raise RequestError(f'unknown topic {excerpt(topic)}: did you mean "{meant}"?')
     is_all = not keys or keys[0] in {"", ALL_KEYS}

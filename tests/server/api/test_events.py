@@ -223,6 +223,11 @@ async def test_a_topic_that_resembles_a_known_one_is_refused(api, topic, meant):
     assert (answer.status, f'did you mean "{meant}"?' in answer.text) == (400, True)
 
 
+async def test_topics_with_a_comma_between_them_are_refused(api):
+    async with streaming(api, "topic=Node,Job") as stream:
+        assert stream.status == 400
+
+
 async def test_the_topics_of_later_releases_of_nomad_are_allowed(api):
     later = "Operator ACLAuthMethod ACLBindingRule HostVolume CSIVolume CSIPlugin NodeIdentity *"
 
