@@ -21,6 +21,9 @@ def misspelt(name: str, names: Iterable[str]) -> str:
 def mistyped(name: str, names: Iterable[str]) -> str:
     """Like `misspelt`, for a name that is harmless unless it is a slip of the finger.
 
-    A slip hardly changes the length: `source` is another word than `resources`.
+    A slip keeps the first letter, as `filter_by` does, or hardly changes the length. But `source`
+    is another word than `resources`.
     """
-    return misspelt(name, (one for one in names if abs(len(one) - len(name)) <= 1))
+    first = name[:1].lower()
+    near = (x for x in names if x[0].lower() == first or abs(len(x) - len(name)) <= 1)
+    return misspelt(name, near)

@@ -649,6 +649,9 @@ LOG_OPTIONS = "follow=false&offset=0&origin=start&task=t&type=stdout"
         ("GET", "/v1/nodes?source=mail", None, 200),
         ("GET", "/v1/nodes?resource=true", None, 400),
         ("GET", "/v1/nodes?fitler=a", None, 400),
+        ("GET", "/v1/nodes?filter_by=a", None, 400),
+        ("GET", "/v1/nodes?at_idx=1", None, 400),
+        ("GET", "/v1/jobs?namesp=a", None, 400),
     ],
 )
 async def test_only_a_part_that_may_mean_something_else_is_a_reason_to_refuse(
