@@ -162,6 +162,14 @@ def test_a_command_without_a_write_is_warned_of_maybe_using_another_cluster(
         assert ("may be talking to another cluster" in text) is is_warned
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("flags", "is_warned"), [("", True), ("-check true", False)])
+def test_a_daemon_with_a_check_may_only_read(search, flags, is_warned):
+    ran = search(f"-daemon -timeout 1s -faults new_cluster {flags} -- reads")
+
+    assert [NO_WRITE in text for text in (ran.err, ran.out)] == [is_warned] * 2, ran
+
+
 def test_the_no_write_warning_comes_before_the_commands_second_run():
     bed = Bed(PROGRAMS["reads"])
     run_counts = []

@@ -30,7 +30,7 @@ OUTPUT_LINES_MAX: Final = 5
 NO_WRITE: Final = (
     "Warning: the command sent no write to NOMAD_ADDR or NODESTATE_ADDR. If it is meant to "
     "write, it may be talking to another cluster than the test's: look for an address in its "
-    "code or configuration."
+    "code or configuration. To judge a daemon that only reads, give -check."
 )
 _HEADINGS: Final = {
     "warning": "Warning, which -strict counts: ",
@@ -52,13 +52,19 @@ def stub_names(session: Session) -> list[str]:
     return names
 
 
+def expects_write(session: Session) -> bool:
+    """Say whether a command without a write is suspect. A projection has none, but a `-check`."""
+    return not (session.args.daemon and session.args.check)
+
+
 def write_report(
     session: Session, search: Search, results: Sequence[Result], untried: int
 ) -> int:
     verdicts = Counter(one.verdict for one in results)
     # With -shutdown, a command that sends no write gets a finding, which shows its output.
     is_explained = search.needs_own_node or session.args.shutdown
-    notes = [] if search.write_count or is_explained else [NO_WRITE]
+    lacks_write = expects_write(session) and not search.write_count
+    notes = [NO_WRITE] if lacks_write and not is_explained else []
     notes += [f"Warning: {one}" for one in search.doubts()]
     _write_junit(session, results, notes)
     console = session.console

@@ -14,6 +14,7 @@ from nodestate.cli.cluster.fault_report import (
     NO_WRITE,
     begin_junit,
     ending_junit_stream,
+    expects_write,
     stub_names,
     write_report,
 )
@@ -162,9 +163,7 @@ def _test(session: Session) -> int:
         console.progress("Running the command twice without faults")
         searching.learn(
             on_long_run=lambda activity: console.error(_NO_END.format(activity)),
-            on_no_write=lambda: console.error(
-                f"{NO_WRITE} It is now run again; Ctrl-C stops that."
-            ),
+            on_no_write=lambda: _warn_of_no_write(session),
         )
         if searching.has_added_work:
             which = "command's own" if tool.shutdown else "first drained"
@@ -181,6 +180,13 @@ def _tell_of_stubs(session: Session) -> None:
     session.console.error(f"-self stubs {', '.join(ON_NODE_STUBS)}. {_RUNS_FOR_REAL}")
     if os.geteuid() == 0:
         session.console.error(_AS_ROOT)
+
+
+def _warn_of_no_write(session: Session) -> None:
+    if expects_write(session):
+        session.console.error(
+            f"{NO_WRITE} The command is now run again; Ctrl-C stops that."
+        )
 
 
 def _check_flags(session: Session, nodes_max: int) -> None:
