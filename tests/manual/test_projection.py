@@ -11,6 +11,10 @@ import pytest
 
 from nodestate.local.processes import tied_group
 from nodestate.testing import running_cluster
+from nodestate.testing.runs import Tool
+from nodestate.testing.search import Search
+from nodestate.testing.testbed import running_testbed
+from nodestate.testing.trials import Trial
 from tests.manual.test_documentation import text_of
 from tests.waiting import until
 
@@ -89,3 +93,29 @@ def test_the_projection_outlasts_kills_restores_and_a_new_cluster(tmp_path):
             cluster.start_over()
             cluster.add_node(Name="last")
             projection.await_cluster()
+
+
+IN_TEST_DIR = "import os; os.chdir(os.environ['NODESTATE_TEST_DIR'])\n"
+CHECK = """
+import sqlite3
+from nodestate.client import SyncClient
+kept = {id_ for id_, in sqlite3.connect("nodes.db").execute("SELECT id FROM nodes")}
+assert kept == {one.id for one in SyncClient().nodes.list()}
+"""
+
+
+@pytest.mark.release
+def test_the_projection_passes_the_fault_new_cluster():
+    tool = Tool(
+        [sys.executable, "-c", IN_TEST_DIR + recipe()],
+        check=[sys.executable, "-c", IN_TEST_DIR + CHECK],
+        timeout_s=8,
+        daemon=True,
+    )
+    with running_testbed(2, None, os.environ, acl=True) as testbed:
+        testbed.set_up((), 'node { policy = "read" }')
+        search = Search(testbed, tool)
+        search.learn()
+        result = search.play(Trial("new_cluster", 1))
+
+    assert result.verdict == "passed", result
