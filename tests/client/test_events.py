@@ -235,3 +235,8 @@ async def test_a_position_of_nodestate_gives_a_gap_in_nomad(cluster, is_gap):
         await stream.close()
 
     assert (bool(entry.gap), entry.position.endswith("@unnamed")) == (is_gap, True)
+
+
+async def test_a_read_from_a_server_that_names_no_cluster_has_a_position():
+    async with serving(Server()) as client:
+        assert await client.events.position() == "42@unnamed"

@@ -64,6 +64,14 @@ def test_a_snapshot_without_tokens_gets_acls():
         assert names(cluster.urls, cluster.token_for(READS_NODES)) == ["a1"]
 
 
+def test_a_later_start_does_not_bootstrap_again():
+    with simulated_cluster(3, acl=True) as cluster:
+        cluster.kill_leader()
+        cluster.start()
+
+        assert cluster.client.acl.own_token().type == "management"
+
+
 def test_acls_cannot_be_both_on_and_off():
     with (
         pytest.raises(ValueError, match="acl=True contradicts the setting acl_enabled"),

@@ -188,6 +188,15 @@ async def test_the_position_of_a_list_that_has_not_changed_for_long_gives_no_gap
         assert await stream.raw_line() == b"{}"
 
 
+async def test_after_0_gives_no_gap_although_events_were_dropped(api):
+    api.replica.event_buffer._events_max = 2
+    for _ in range(5):
+        await api.register()
+
+    async with streaming(api, f"{TOPIC}&after=0") as stream:
+        assert await stream.raw_line() == b"{}"
+
+
 @pytest.mark.parametrize("path", ["/v1/nodes?per_page=1", "/v1/history?per_page=1"])
 async def test_only_the_first_page_has_a_position(api, path):
     """A stream from a later page's position would skip the changes to the pages before it."""
@@ -463,13 +472,14 @@ async def test_a_stream_whose_client_stops_reading_ends_as_too_slow(api, monkeyp
 
 
 async def test_a_stopping_server_ends_a_stream_with_an_error_line(api):
-    await api.register()
+    index = (await api.register()).index
     async with streaming(api, TOPIC) as stream:
         stopping = asyncio.create_task(api.server.shutdown(DEADLINE_S))
         line = await last_line(stream)
         await stopping
 
     assert line["Error"].endswith(STOPPING)
+    assert line["Index"] == index
 
 
 async def test_a_server_without_a_leader_ends_a_stream_unless_it_is_stale(api):
