@@ -46,12 +46,15 @@ esac
 """
 UV = f"{STEP}\necho noise of uv >&2\ninstall uv\n"
 OLD_PYTHON = """#!/bin/bash
-[[ "$*" = *"--target .data/uv"* ]] && mkdir -p .data/uv/bin && cp fetching-uv .data/uv/bin/uv
+[[ "$*" != *"config list" ]] || { echo "$SETTING"; exit; }
+[[ "$*" = *"--target .data/uv"* && "${PIP_REQUIRE_VIRTUALENV:-0}" = 0 && -z "$NO_INDEX" ]] &&
+  mkdir -p .data/uv/bin && cp fetching-uv .data/uv/bin/uv
 """
+# The download succeeds under the condition $NEEDS. `find` refuses what the real uv refuses.
 FETCHING_UV = f"""{STEP}
 case "$2" in
-  install) step python && [ -z "$OFFLINE" ] ;;
-  find) echo "$FETCHED" ;;
+  install) step python && [ -z "$OFFLINE" ] && eval "$NEEDS" ;;
+  find) [ -z "$UV_PYTHON_PREFERENCE$UV_NO_MANAGED_PYTHON" ] && echo "$FETCHED" ;;
 esac
 """
 
@@ -123,6 +126,8 @@ def only_old_python(checkout, tmp_path):
         "PATH": f"{programs}:{os.environ['PATH']}",
         "PYTHON": "",
         "FETCHED": str(tmp_path / "python"),
+        "REQUESTS_CA_BUNDLE": "",
+        "CURL_CA_BUNDLE": "",
     }
 
 
@@ -133,13 +138,41 @@ def test_a_machine_with_an_old_python_fetches_a_new_one_once(checkout, only_old_
     assert steps(checkout) == ["python", "venv", "fetch", "uv"]
 
 
-def test_a_python_that_cannot_be_fetched_is_asked_for(checkout, only_old_python):
-    start = begin(checkout, OFFLINE="1", **only_old_python)
+@pytest.mark.parametrize(
+    "machine",
+    [
+        {"NEEDS": '[[ "$*" = *"--tls-ca-store system"* ]]'},
+        {"NEEDS": '[[ "$*" != *--no-config* ]]'},  # a proxy in uv.toml
+        {"NEEDS": '[[ "$*" = *--no-config* ]]'},  # `required-version` in uv.toml
+        {"NEEDS": '[ "$HTTPS_PROXY" = p:1 ]', "SETTING": "global.proxy='p:1'"},
+        {"NEEDS": '[ "$SSL_CERT_FILE" = "a b" ]', "SETTING": ":env:.cert='a b'"},
+        {"NEEDS": '[ "$SSL_CERT_FILE" = ca ]', "REQUESTS_CA_BUNDLE": "ca"},
+        {"PIP_REQUIRE_VIRTUALENV": "true"},
+        {"UV_PYTHON_PREFERENCE": "system"},
+        {"UV_NO_MANAGED_PYTHON": "1"},
+    ],
+)
+def test_python_is_fetched_under_the_users_settings(checkout, only_old_python, machine):
+    assert ended(begin(checkout, **only_old_python | machine)) == 0
+
+
+@pytest.mark.parametrize("lack", ["OFFLINE", "NO_INDEX"])
+def test_a_failed_fetch_ends_with_two_other_ways_to_get_python(
+    checkout, only_old_python, lack
+):
+    start = begin(checkout, **{lack: "1"}, **only_old_python)
 
     _, said = start.communicate(timeout=DEADLINE_S)
 
-    assert (start.returncode, steps(checkout)) == (1, ["python"])
-    assert "needs Python 3.15 or later" in said
+    assert start.returncode == 1
+    assert "venv" not in steps(checkout)
+    for words in ("needs Python 3.15 or later", "pyenv install", "conda create"):
+        assert words in said.splitlines()[-1]
+
+
+def test_ctrl_c_during_the_download_starts_no_second_try(checkout, only_old_python):
+    assert ended(begin(checkout, INTERRUPTED="python", **only_old_python)) == 130
+    assert steps(checkout) == ["python"]
 
 
 @pytest.mark.parametrize("step", ["venv", "fetch", "uv"])
