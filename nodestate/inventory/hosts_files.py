@@ -3,12 +3,13 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
+from ipaddress import ip_interface
 from itertools import islice
 from typing import Final
 
 from nodestate.inventory.guessing import SAMPLE_ROWS_MAX
 from nodestate.inventory.headings import is_ip
-from nodestate.inventory.machines import MachineList, some_of
+from nodestate.inventory.machines import ADDRESS, Machine, MachineList, some_of
 from nodestate.wire.external_nodes import is_address
 
 _WORDS_MAX: Final = 8
@@ -81,3 +82,34 @@ class HostsFile:
             told.remarks.append(
                 f"The stock lines of a hosts file, such as localhost, are left out: {some_of(numbers)}"
             )
+
+
+def keep_one_line_of_each_name(told: MachineList) -> None:
+    """Leave out a machine's further lines, by which a hosts file gives it several addresses.
+
+    Lines that differ in more than the address are rows of a table, and stay.
+    """
+    best: dict[object, Machine] = {}
+    left_out = []
+    for machine in told.machines:
+        is_host = is_address(machine.name) and not machine.error
+        key = frozendict(machine.fields | {ADDRESS: None}) if is_host else machine.place
+        other = best.setdefault(key, machine)
+        if other is not machine:
+            best[key], worse = sorted((other, machine), key=_address_rank)
+            left_out.append(worse.place)
+    told.machines = [*best.values()]
+    if left_out:
+        told.remarks.append(
+            f"A name with several addresses gets one, IPv4 first; left out: {some_of(left_out)}"
+        )
+
+
+def _address_rank(machine: Machine) -> tuple[bool, bool, int]:
+    """Return a key that sorts first the address that other machines can best reach."""
+    text = machine.fields.get(ADDRESS) or ""
+    if not is_ip(text):
+        return True, True, 0
+    ip = ip_interface(text).ip
+    is_unreachable = ip.is_loopback or ip.is_unspecified or ip.is_multicast
+    return is_unreachable, ip.is_link_local, ip.version

@@ -20,7 +20,7 @@ from nodestate.inventory.headings import (
     listed,
     positions,
 )
-from nodestate.inventory.hosts_files import HostsFile
+from nodestate.inventory.hosts_files import HostsFile, keep_one_line_of_each_name
 from nodestate.inventory.machines import (
     ADDRESS,
     LIST_BYTES_MAX,
@@ -49,6 +49,9 @@ _OLD_OFFICE: Final = b"\xd0\xcf\x11\xe0"
 _JSON: Final = re.compile(r"""\s*(\{|/[/*]|\[\s*([]{["'/#]|$)|(null|true|false)\s*$)""")
 """Matches the start of JSON, even if the JSON is broken further on. `[web]` does not match: it
 begins an INI file."""
+_ANY_SEPARATOR: Final = re.compile(f"[{SEPARATORS}]")
+_PARTS_MAX: Final = 8
+_DECIMAL: Final = re.compile(r"-?\d+,\d+")
 _HOSTS_COLUMNS: Final = {NAME: "2", ADDRESS: "1"}
 _HOSTS_LINE: Final = re.compile(r"(\d+(\.\d+){3}|::1)(\t+[a-z0-9.-]+)*\t* +[a-z]")
 """Matches a line of a hosts file, which may mix tabs and spaces between address and names."""
@@ -85,7 +88,11 @@ def _read_text(content: bytes, chosen: Chosen, told: MachineList) -> None:
         raise TextError("is empty")
     if not is_json(text):
         told.is_unended = not text.endswith(LINE_ENDS)
-        _read_lines(lines_of(text), chosen, told)
+        lines = lines_of(text)
+        hosts = HostsFile(lines)
+        _read_lines(lines, hosts, chosen, told)
+        if hosts.has_stock_line or hosts.has_the_form():
+            keep_one_line_of_each_name(told)
         return
     if chosen:
         raise TextError("is JSON, so it takes no -column")
@@ -96,9 +103,10 @@ def _read_text(content: bytes, chosen: Chosen, told: MachineList) -> None:
         read_nodes(document, told)
 
 
-def _read_lines(lines: list[str], chosen: Chosen, told: MachineList) -> None:
+def _read_lines(
+    lines: list[str], hosts: HostsFile, chosen: Chosen, told: MachineList
+) -> None:
     separator = _separator(lines, chosen)
-    hosts = HostsFile(lines)
     if hosts.has_stock_line or (
         hosts.has_the_form() and not _has_headings(lines, separator, chosen)
     ):
@@ -179,7 +187,10 @@ def _separator(lines: list[str], chosen: Chosen) -> str:
             ranks[separator] = header.rank
     if ranks:
         return max(ranks, key=ranks.__getitem__)
-    best = max(cut_counts, key=cut_counts.__getitem__)
+    tied = [one for one in SEPARATORS if cut_counts[one] == max(cut_counts.values())]
+    best = min(tied, key=lambda one: _misfit_counts(_top(lines, one), chosen))
+    if best == "," and cut_counts[best] and _has_only_decimal_commas(lines):
+        return SPACES
     if best == "\t" and _is_aligned_by_eye(lines, chosen):
         return SPACES
     has_columns = column_number(chosen.get(NAME, "")) and (
@@ -189,6 +200,33 @@ def _separator(lines: list[str], chosen: Chosen) -> str:
     # A name may contain spaces, so spaces separate only if the user's column numbers imply several
     # columns.
     return SPACES if has_columns and (is_hosts_file or not cut_counts[best]) else best
+
+
+def _misfit_counts(rows: list[Row], chosen: Chosen) -> tuple[int, int]:
+    """Count the signs that rows were cut at the wrong separator, such as `kiln;192.0.2.1;12`.
+
+    The first count is of cells in which another separator joins an IP address to something else.
+    The second is of cells with another separator, up to the column of names.
+    """
+    name_number = column_number(chosen.get(NAME, "")) or 1
+    joined = uncut = 0
+    for row in rows:
+        for number, cell in enumerate(row.without_comment().cells, 1):
+            parts = _ANY_SEPARATOR.split(cell.strip(), maxsplit=_PARTS_MAX)
+            if len(parts) > 1 and not _DECIMAL.fullmatch(cell.strip()):
+                joined += len({is_ip(one.strip()) for one in parts}) > 1
+                uncut += number <= name_number
+    return joined, uncut
+
+
+def _has_only_decimal_commas(lines: list[str]) -> bool:
+    """Say whether each line has an IP address between spaces, and commas only as in `12,50`."""
+    rows = (row.without_comment().filled for row in _top(lines, SPACES))
+    return all(
+        any(map(is_ip, words)) and all(_DECIMAL.fullmatch(x) for x in words if "," in x)
+        for words in rows
+        if words
+    )
 
 
 def _is_aligned_by_eye(lines: list[str], chosen: Chosen) -> bool:

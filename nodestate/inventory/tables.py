@@ -51,7 +51,11 @@ _FOREIGN_HEADINGS: Final = (
     "serveur",
 )
 _COMMENT: Final = re.compile(r"#(?!\d+( |$))")
-_URL_WITH_PASSWORD: Final = re.compile(r"://[^\s/:@]*+:[^\s/@]++@")
+_WITH_PASSWORD: Final = re.compile(
+    r"(?i)://[^\s/:@]*+:[^\s/@]++@"
+    r"|(pass(word|wd|phrase)|pwd|secret|token|(api|access|account)[_-]?key) *+= *+[^\s;&]"
+)
+"""Matches the password of a URL, or a secret in a query or a connection string."""
 _AMOUNT: Final = re.compile(r"\W*+(\d[\d\s.,']*+\D*)?")
 
 
@@ -371,12 +375,10 @@ class _Table:
                 self._warn(row, f"a word is no address, so {field} stays as it is")
             elif field == ADDRESS:
                 fields[field] = self._address_in(row, cell)
-            elif field not in {NAME, column.heading} and _URL_WITH_PASSWORD.search(
-                cell
-            ):
+            elif field not in {NAME, column.heading} and _WITH_PASSWORD.search(cell):
                 self._warn(
                     row,
-                    f"a URL with a password is left out, and {field} stays as it is",
+                    f"a cell with a password is left out, and {field} stays as it is",
                 )
             else:
                 fields[field] = from_cell(cell, field)

@@ -446,3 +446,91 @@ def test_extra_words_in_an_address_cell_do_not_change_the_tab_separator(rests):
     lines = [f"192.0.2.{n + 1}{rest}\t{names[n]}" for n, rest in enumerate(rests)]
 
     assert [one.name for one in read("\n".join(lines), BY_NUMBER).machines] == names
+
+
+@pytest.mark.parametrize(
+    ("top", "domain", "gap", "flags"),
+    [
+        ("127.0.0.1 localhost", "", " ", ""),
+        ("127.0.0.1 localhost", "", "\t", BY_NUMBER),
+        ("", ".example", " ", ""),
+        ("", "", " ", BY_NUMBER),
+        ("", "", "\t", BY_NUMBER),
+        ("#ip hostname", "", " ", BY_NUMBER),
+    ],
+)
+def test_the_lines_of_one_name_in_a_hosts_file_are_one_machine(top, domain, gap, flags):
+    lines = [("2001:db8::1", "kiln"), ("192.0.2.2", "loom"), ("192.0.2.1", "kiln")]
+    text = "".join(f"\n{ip}{gap}{name}{domain}" for ip, name in lines)
+
+    listed = read(f"{top}{text}\n", flags)
+
+    assert len(listed.machines) == 2
+    assert addresses(listed) == {name + domain: ip for name, ip in BOTH.items()}
+    assert listed.remarks[-1].endswith("left out: line 2")
+
+
+@pytest.mark.parametrize(
+    ("given", "wanted"),
+    [
+        ("192.0.2.1 198.51.100.1 2001:db8::1", "192.0.2.1"),
+        ("127.0.1.1 0.0.0.0 192.0.2.1", "192.0.2.1"),
+        ("127.0.1.1 169.254.0.1 fe80::1%eth0 2001:db8::1", "2001:db8::1"),
+        ("::1 127.0.1.1", "127.0.1.1"),
+    ],
+)
+def test_a_machine_of_a_hosts_file_gets_its_most_reachable_address(given, wanted):
+    text = "127.0.0.1 localhost\n" + "".join(f"{ip} kiln\n" for ip in given.split())
+
+    assert [one.fields["Address"] for one in read(text).machines] == [wanted]
+
+
+@pytest.mark.parametrize(
+    ("text", "flags"),
+    [
+        ("IP Name\n192.0.2.1 kiln\n192.0.2.2 kiln", BY_NUMBER),
+        ("192.0.2.1,kiln\n192.0.2.2,kiln", BY_NUMBER),
+        ("192.0.2.1\tFront Desk\n192.0.2.2\tFront Desk", BY_NUMBER),
+        ("#ip\tname\track\n192.0.2.1\tkiln\tr1\n192.0.2.2\tkiln\tr2", ""),
+    ],
+)
+def test_the_rows_of_one_name_in_a_table_stay_apart(text, flags):
+    first, second = read(text, flags).machines
+
+    assert first.name == second.name
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        "{};{};12,50",
+        "{}\t{}\t12,50",
+        "{}|{}|Berlin, hall 2",
+        "{} {} 12,50",
+        "{},{},web;db;mail",
+        "{}\t,{}",
+    ],
+)
+@pytest.mark.parametrize("flags", ["", "-column name=1 -column address=2"])
+def test_another_separator_inside_a_cell_does_not_cut_the_rows(row, flags):
+    text = "".join(row.format(*one) + "\n" for one in BOTH.items())
+
+    assert addresses(read(text, flags)) == BOTH
+
+
+@pytest.mark.parametrize(
+    ("row", "number"),
+    [
+        ("{};192.0.2.1;12,50", 1),
+        ("{};12,50", 1),
+        ("7;{};12,50", 2),
+        ("12,50;{}", 2),
+        ("{},web;db;mail", 1),
+        ("{},192.0.2.1;192.0.2.9", 1),
+        ("{};192.0.2.1,192.0.2.9", 1),
+    ],
+)
+def test_a_numbered_column_of_names_takes_in_no_other_cells(row, number):
+    text = "".join(row.format(name) + "\n" for name in BOTH)
+
+    assert [*addresses(read(text, f"-column name={number}"))] == [*BOTH]

@@ -488,7 +488,29 @@ def test_a_url_with_a_password_is_left_out():
     listed = read("Name,BMC,Wiki\na,ipmi://ops:hunter2@bmc,http://ada@wiki:80/a@b")
 
     assert [*listed.machines[0].fields] == ["Name", "Meta.wiki"]
-    assert "line 2: a URL with a password is left out" in listed.remarks[-1]
+    assert "line 2: a cell with a password is left out" in listed.remarks[-1]
+
+
+@pytest.mark.parametrize(
+    ("cell", "is_kept"),
+    [
+        ("Server=db;User Id=sa;Password=hunter2;", False),
+        ("DSN=db;UID=sa;PWD = hunter2", False),
+        ("jdbc:postgresql://db/shop?user=sa&password=hunter2", False),
+        ("host=db user=sa password='hunter2'", False),
+        ("AccountName=shop;AccountKey=hunter2", False),
+        ("https://wiki/a?access_token=hunter2", False),
+        ("Server=db;User Id=sa;Password=;", True),
+        ("PasswordAuthentication=no key=value", True),
+        ("password: see the vault", True),
+    ],
+)
+def test_a_connection_string_with_a_password_is_left_out(cell, is_kept):
+    listed = read(f"Name,Database,Meta.wanted\na,{cell},{cell}")
+
+    assert ("Meta.database" in listed.machines[0].fields) == is_kept
+    assert listed.machines[0].fields["Meta.wanted"] == cell
+    assert "hunter2" not in str(listed.remarks)
 
 
 @pytest.mark.slow
