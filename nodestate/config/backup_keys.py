@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from nodestate.config.settings import ServerConfig
-from nodestate.formats.sealing import is_public_key
+from nodestate.formats.sealing import PUBLIC_KEY_ADVICE, is_public_key
 from nodestate.formats.texts import FILE_BYTES_MAX, ascii_of
 
 BACKUP_PUBLIC_KEY: Final = "backup.pub"
@@ -49,7 +49,7 @@ def read_key_file(settings: Path) -> KeyFile:
         if is_public_key(key):
             keys.append(key)
         elif key and not damage:
-            damage = f"{path}: line {number} is no public key of age, and is left out"
+            damage = f"{path}: line {number} is no public key of age, and is left out: {PUBLIC_KEY_ADVICE}"
     return KeyFile(tuple(keys), damage)
 
 

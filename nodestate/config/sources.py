@@ -49,7 +49,7 @@ from nodestate.config.settings import (
     words_of,
 )
 from nodestate.errors import ConfigError, TextError
-from nodestate.formats.sealing import is_public_key
+from nodestate.formats.sealing import PUBLIC_KEY_ADVICE, is_public_key
 from nodestate.formats.secret import Secret, parse_cluster_keys
 from nodestate.formats.texts import read_text
 
@@ -198,7 +198,7 @@ def _check_rpc(config: ServerConfig) -> None:
 def _check_backups(config: ServerConfig) -> None:
     for key in config.backup_public_keys or ():
         if not is_public_key(key):
-            rule = "is no public key of age: 'age-keygen -y FILE' prints one"
+            rule = f"is no public key of age: {PUBLIC_KEY_ADVICE}"
             raise _UnfitError("backup_public_keys", rule, found=key)
     if not config.backup_dir:
         return

@@ -15,7 +15,11 @@ from nodestate.errors import TextError
 from nodestate.formats.texts import read_text
 
 PRIVATE_PREFIX: Final = "AGE-SECRET-KEY-"
-_PRIVATE_KEY: Final = re.compile(rf"^\s*({PRIVATE_PREFIX}\S*)", re.MULTILINE)
+PUBLIC_KEY_ADVICE: Final = (
+    "'age-keygen -y FILE' prints one, if FILE was made without -pq"
+)
+_PRIVATE_KEY: Final = re.compile(rf"^\s*({PRIVATE_PREFIX}(?!PQ-)\S*)", re.MULTILINE)
+"""Matches a classic key. pyrage cannot read a post-quantum key, which the file may have too."""
 
 
 def is_public_key(text: str) -> bool:
@@ -54,7 +58,8 @@ def unseal(sealed: bytes, identity: Path) -> bytes:
         raise TextError(f"{identity}: its private key is damaged") from None
     if not identities:
         raise TextError(
-            f"{identity}: has no line that begins with {PRIVATE_PREFIX}; a keyring goes with -keyring"
+            f"{identity}: has no line that begins with {PRIVATE_PREFIX} and was made without"
+            " -pq; a keyring goes with -keyring"
         )
     if not sealed:
         raise TextError("the snapshot has no sealed keys, and needs a keyring instead")
