@@ -11,8 +11,8 @@ from difflib import get_close_matches
 from functools import cached_property
 from typing import Final
 
+from nodestate.languages.hcl.task_config import ConfigEvaluator
 from nodestate.model.text import SHOWN_MAX
-lazy from nodestate.languages.hcl.task_config import ConfigEvaluator
 
 FILLED_CHARACTERS_MAX: Final = 8 << 20
 """A `Filler` stops once it has filled in this many characters, which is more than a process can be

@@ -36,6 +36,8 @@ from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
 from nodestate.interfaces import Disk, Network
+from nodestate.languages.hcl import parser
+from nodestate.languages.query import expressions
 from nodestate.model.encoding import encode_json
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.replication.administration import Administration
@@ -414,12 +416,8 @@ class Server:
 
     def _prepare_parsers(self) -> None:
         """Build the parsers in the background, before a request needs one."""
-        from nodestate.languages.query import expressions  # noqa: PLC0415  see above
-
         expressions.prepare()
         if self._backend.has_acls:
-            from nodestate.languages.hcl import parser  # noqa: PLC0415  see above
-
             parser.prepare()
 
 

@@ -28,7 +28,7 @@ from nodestate.errors import ConfigError, PeerRefusedError
 from nodestate.formats.secret import parse_cluster_keys
 from nodestate.formats.texts import PIPE_READ_ONCE
 from nodestate.system.portable import readable_file
-lazy from nodestate.tls import certificates
+from nodestate.tls import certificates
 
 PEM_BYTES_MAX: Final = 1 << 20
 _NAMES_SHOWN: Final = 3

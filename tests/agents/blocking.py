@@ -20,8 +20,7 @@ EXCEPTIONS = {
     # Reads the machine's resolver settings in /etc and /run, which each lookup keeps in the
     # kernel's cache.
     "host/names/forwarding.py": {"_choose"},
-    # A large parser, loaded from the program's own disk when a task's config first needs it.
-    "jobspec/interpolation.py": {"_evaluator"},
+    # Reads a library's grammar from the program's own disk when a task's config first needs it.
     "languages/hcl/grammar.py": {"_parser"},
     # Cgroups are in memory, but tests have theirs in a directory.
     "host/drivers/cgroups.py": {"open", "make", "find", "remove"},

@@ -463,7 +463,7 @@ def test_a_server_loads_only_what_it_needs_to_serve():
     )
 
     assert "nodestate.server.api.server" in loaded
-    assert loaded.isdisjoint({"cryptography.x509", "lark", "nodestate.client", "rich"})
+    assert loaded.isdisjoint({"nodestate.client", "rich"})
 
 
 def test_gc_and_blocked_imports_are_restored_after_loading_a_command(monkeypatch):

@@ -33,6 +33,7 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
+from nodestate.languages.query.expressions import parse_expression
 from nodestate.languages.query.tree import (
     AllOf,
     AnyOf,
@@ -43,7 +44,6 @@ from nodestate.languages.query.tree import (
     Negated,
 )
 from nodestate.model.text import SHOWN_MAX, Timestamp, format_rfc3339, parse_bool
-lazy from nodestate.languages.query.expressions import parse_expression
 
 # Selectors: paths into a record. Names and types come from the record's class, so a new
 # field can be filtered on with no change here.

@@ -128,7 +128,7 @@ class Middleware:
             is_write = route is not None and route.is_write
             reply = self._problem(problem, is_write=is_write)
         elif route is None:
-            for_page = await self._page.answer(request, target.path, target.query_text)
+            for_page = self._page.answer(request, target.path, target.query_text)
             reply = for_page or self._without_route(target.place, target.path)
         else:
             begun = call

@@ -5,10 +5,7 @@ To a browser each server is another origin. So the page's content security polic
 the other servers, and they answer it with CORS headers.
 """
 
-import asyncio
 import re
-from collections.abc import Mapping
-from functools import cache
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -67,16 +64,14 @@ _EXPOSED_HEADERS: Final = (
 # A content security policy has no syntax for IPv6 addresses, and 0.0.0.0 names no server.
 _ADDRESS: Final = re.compile(r"(?!0\.0\.0\.0:)([a-z0-9.-]+)(:[0-9]+)")
 
-
-@cache
-def _files() -> Mapping[str, Body]:
-    """Return the page's files by URL path; they are read once, so no request names a disk path."""
-    return {
-        f"{prefix}{path.relative_to(folder)}": Body.precompressed(path.read_bytes())
-        for prefix, folder in ((ASSETS, DIRECTORY), (f"{ASSETS}examples/", EXAMPLES))
-        for path in folder.rglob("*")
-        if path.suffix in _TYPES
-    }
+_FILES: Final = {
+    f"{prefix}{path.relative_to(folder)}": Body.precompressed(path.read_bytes())
+    for prefix, folder in ((ASSETS, DIRECTORY), (f"{ASSETS}examples/", EXAMPLES))
+    for path in folder.rglob("*")
+    if path.suffix in _TYPES
+}
+"""The page's files by URL path, so that no request names a disk path. They are read at the start,
+because an upgrade replaces them while the server runs."""
 
 
 def lacks_page_header(request: web.BaseRequest) -> bool:
@@ -103,7 +98,7 @@ class WebPage:
         self._leadership = backend.leadership
         self._allowed = {origin.lower() for origin in self._config.http_origins_allowed}
 
-    async def answer(
+    def answer(
         self, request: web.BaseRequest, path: str, query_text: str
     ) -> Reply | None:
         """Answer a request that has no API route; `None` if it is not for the page."""
@@ -120,7 +115,7 @@ class WebPage:
             return Reply(307, TEXT_TYPE + location, Body(text))
         # Each screen has its own path. All get the index file, whose script reads the path.
         name = path if path.startswith(ASSETS) else INDEX
-        body = (await asyncio.to_thread(_files)).get(name)
+        body = _FILES.get(name)
         if body is None:
             return None
         servers = " ".join(self._other_origins()).encode("ascii")
