@@ -10,7 +10,7 @@ from typing import Final
 
 from nodestate.errors import TextError
 from nodestate.formats.texts import ascii_of, key_words
-from nodestate.system.portable import writing_whole
+from nodestate.system.portable import is_file, writing_whole
 
 KEYRING_BYTES_MAX: Final = 1 << 20
 NO_KEYS: Final = b"# This cluster has no keys yet.\n"
@@ -60,7 +60,7 @@ def keyring_of(keys: bytes) -> bytes:
 
 def _keyring_with(path: Path, keys: bytes) -> bytes:
     """Return what `add_to_keyring` writes to the file; raises `TextError` or `OSError`."""
-    before = _beginning(path) if path.is_file() else b""
+    before = _beginning(path) if is_file(path) else b""
     if len(before) == KEYRING_BYTES_MAX:
         raise TextError(f"{path}: is not replaced: it is too long for a keyring")
     for number, line in enumerate(ascii_of(before).splitlines(), 1):

@@ -45,7 +45,7 @@ from nodestate.errors import (
 )
 from nodestate.history.chunks import Indexed, Packed, Span
 from nodestate.model.encoding import MSGPACK
-from nodestate.system.portable import started_pool, sync_all
+from nodestate.system.portable import exists, is_file, started_pool, sync_all
 
 FILE_NAME: Final = "history.sqlite"
 LOG_NAME: Final = f"{FILE_NAME}-wal"
@@ -256,8 +256,10 @@ class HistoryFile:
 
     @property
     def is_there(self) -> bool:
-        """Say whether the file or its write-ahead log exists, whether or not it is open."""
-        return any(map(os.path.isfile, self._paths()))
+        """Say whether the file or its write-ahead log may exist, whether or not it is open."""
+        with suppress(OSError):
+            return any(map(is_file, self._paths()))
+        return True
 
     @property
     def can_shrink(self) -> bool:
@@ -377,7 +379,7 @@ class HistoryFile:
             return ""
         self._check_in_place()
         self._disconnect()
-        for path in filter(Path.exists, self._paths()):
+        for path in filter(exists, self._paths()):
             _read_through(path)
         damage = _damage_in(self._path)
         if not damage:

@@ -8,7 +8,7 @@ from nodestate.clock import SystemIdSource
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.local.cluster import LocalCluster
 from nodestate.local.ending import ClusterError
-from nodestate.system.portable import writing_whole
+from nodestate.system.portable import exists, writing_whole
 
 
 def write_token(cluster: LocalCluster) -> None:
@@ -17,7 +17,7 @@ def write_token(cluster: LocalCluster) -> None:
     The file is written before the bootstrap, so that no crash leaves a cluster without its token.
     """
     path = cluster.token_path
-    if not path.exists():
+    if not exists(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         with writing_whole(path, 0o600) as file:
             file.write(f"{SystemIdSource().new_id()}\n".encode())

@@ -65,6 +65,7 @@ from nodestate.local.processes import (
 )
 from nodestate.local.stopping import is_saving, wait_for_stop
 from nodestate.local.switches import FAULTS_NAME, LOCK_NAME
+from nodestate.system.portable import exists
 
 CONFIGS: Final = "server*.toml"
 SECRET_NAME: Final = "rehearsal.token"  # noqa: S105  a file's name
@@ -199,12 +200,12 @@ class LocalCluster:
     def token_path(self) -> Path:
         """Return the file for the management token; a rehearsal's secret is that token too."""
         secret_path = self.servers[0].directory / SECRET_NAME
-        return secret_path if secret_path.exists() else self._lock.with_name(TOKEN_NAME)
+        return secret_path if exists(secret_path) else self._lock.with_name(TOKEN_NAME)
 
     @property
     def token(self) -> str:
         """Return the management token if `up` has bootstrapped the cluster's ACLs, else `""`."""
-        if not (self.has_acls and self.token_path.exists()):
+        if not (self.has_acls and exists(self.token_path)):
             return ""
         try:
             return read_text(self.token_path).strip()

@@ -19,11 +19,11 @@ from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import Welcome
 from nodestate.local.probe import until_all_vote
 from nodestate.local.simulated import running_fleet
-from nodestate.system.portable import writing_whole
+from nodestate.system.portable import exists, writing_whole
 
 
 def is_rehearsal(directory: Path) -> bool:
-    return (directory / SECRET_NAME).exists()
+    return exists(directory / SECRET_NAME)
 
 
 def write_secret(directory: Path, secret: Secret) -> None:

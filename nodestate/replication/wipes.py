@@ -5,7 +5,6 @@ marks the directory with the file `wiped`. A snapshot without a journal would ma
 fail. So a start that finds the mark moves the saved files aside.
 """
 
-import os
 from collections.abc import Collection
 from contextlib import closing, suppress
 from pathlib import Path
@@ -23,6 +22,7 @@ from nodestate.storage.identity import IDENTITY_FILE
 from nodestate.storage.journal import DURABLE_FILE, present_segments
 from nodestate.storage.snapshot_events import EVENT_FILE_NAME
 from nodestate.storage.snapshot_format import parse_name
+from nodestate.system.portable import may_exist
 from nodestate.wire.doctor import STARTS_EMPTY
 
 WIPED_FILE: Final = "wiped"
@@ -73,9 +73,8 @@ def set_rescue_aside(directory: Path, logger: structlog.stdlib.BoundLogger) -> N
 
     Call before a server opens its files. A directory without the file `wiped` is left alone.
     """
-    # `Path.exists` would raise for a directory that may not be read. The server's start gives a
-    # better error for that case.
-    if not os.path.exists(directory / WIPED_FILE):  # noqa: PTH110  see above
+    # If the directory cannot be read, `lock` or `names` says why.
+    if not may_exist(directory / WIPED_FILE):
         return
     with closing(SystemDisk(directory)) as disk:
         disk.lock()

@@ -65,7 +65,12 @@ from nodestate.storage.identity import LostIdentityError
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.system import metrics as nodestate_metrics, systemd
 from nodestate.system.logs import LogFeed, configure_logging
-from nodestate.system.portable import GC_THRESHOLDS, allow_open_files, started_pool
+from nodestate.system.portable import (
+    GC_THRESHOLDS,
+    allow_open_files,
+    may_exist,
+    started_pool,
+)
 from nodestate.tls.contexts import PeerTls
 from nodestate.watches.watch import Watch
 from nodestate.wire.doctor import ACCESS_ADVICE, FaultShown, is_access_denied
@@ -477,7 +482,7 @@ def run(
         logger.warning("check the keys for backups", advice=warning)
     if settings is not None:
         paths = (settings, Path(config.data_dir))
-        parts = parts._replace(is_thrown_away=lambda: not any(map(Path.exists, paths)))
+        parts = parts._replace(is_thrown_away=lambda: not any(map(may_exist, paths)))
     gc.set_threshold(*GC_THRESHOLDS)
     try:
         uvloop.run(_serve_until_signalled(config, logger, logs, greet, parts))

@@ -31,7 +31,13 @@ from nodestate.storage.snapshot_format import (
     decode_frame,
     decode_opening,
 )
-from nodestate.system.portable import forget_cached, sync_all, sync_data, sync_directory
+from nodestate.system.portable import (
+    exists,
+    forget_cached,
+    sync_all,
+    sync_data,
+    sync_directory,
+)
 
 CLUSTER_ID_CHARACTERS: Final = 8
 _TIME: Final = "%Y%m%dT%H%M%SZ"
@@ -123,7 +129,7 @@ class BackupDirectory:
         """Copy a snapshot to a new backup, which gets its name once it is synced and verified."""
         when = datetime.fromtimestamp(at_s, UTC).strftime(_TIME)
         path = self._path / f"{self._prefix}{when}-{saved.index}.snap"
-        if os.path.lexists(path):
+        if exists(path, follow_symlinks=False):
             raise SnapshotError(f"{path} is there already")
         self._check_free(self._path, saved.byte_count)
         unfinished = path.with_name(f".{path.name}{UNFINISHED_SUFFIX}")

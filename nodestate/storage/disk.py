@@ -30,6 +30,7 @@ from nodestate.storage.writer import WriterThread
 from nodestate.system.portable import (
     boot_id,
     forget_cached,
+    is_dir,
     started_pool,
     sync_all,
     sync_data,
@@ -128,7 +129,7 @@ class SystemDisk:
         return self._path
 
     def _take_path(self, owner: DirectoryIdentity | None) -> None:
-        if not self._path.is_dir():
+        if not is_dir(self._path):
             # If the path is a link whose target is gone, a running server (`owner` is set) creates
             # the target again, to rescue its data. A starting server does not: the target may be on
             # a volume that is not mounted.
@@ -176,7 +177,7 @@ class SystemDisk:
     def lock_to_read(self) -> None:
         """Lock the directory for reading, so that no server starts in it; changes no file."""
         with _as_journal_error("lock", self._path):
-            if not self._path.is_dir():
+            if not is_dir(self._path):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
             self._directories.append(Directory(self._path))
             try:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from nodestate.errors import JournalError, system_reason
+from nodestate.system.portable import is_dir
 
 
 class NoJournalError(JournalError):
@@ -53,7 +54,7 @@ class ReadOnlyDirectory:
 
     def names(self) -> list[str]:
         with _reading(self._path):
-            if not self._path.is_dir():
+            if not is_dir(self._path):
                 reason = os.strerror(errno.ENOTDIR)
                 raise NoJournalError(f"cannot read {self._path}: {reason}")
             return [one.name for one in self._path.iterdir()]

@@ -1,8 +1,8 @@
 """Hides the differences between Linux, macOS and Windows in clocks, files, sockets and limits.
 
-It also has helpers to replace a file atomically, and to start a pool's threads in advance. Windows
-runs only the clients, so only the functions that clients use work there. Every command loads this
-module.
+It also has helpers to tell whether a file is missing, to replace a file atomically, and to start a
+pool's threads in advance. Windows runs only the clients, so only the functions that clients use work
+there. Every command loads this module.
 """
 
 import errno
@@ -10,6 +10,7 @@ import hashlib
 import math
 import os
 import socket
+import stat
 import sys
 import tempfile
 import time
@@ -165,6 +166,44 @@ def _flush_disk(descriptor: int) -> bool:
             raise
         return False
     return True
+
+
+def mode_of(path: Path, *, follow_symlinks: bool = True) -> int:
+    """Return a file's type and permissions, or 0 if there is no such file.
+
+    Any other error is raised. `Path.exists` and its siblings answer `False` after every error, so
+    one failed call on a shaky disk would lead to a fresh start, or to a replaced file.
+    """
+    try:
+        return path.stat(follow_symlinks=follow_symlinks).st_mode
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG):
+            return 0
+        raise
+
+
+def exists(path: Path, *, follow_symlinks: bool = True) -> bool:
+    return mode_of(path, follow_symlinks=follow_symlinks) != 0
+
+
+def may_exist(path: Path) -> bool:
+    """Like `exists`, but after an error the answer is yes."""
+    with suppress(OSError):
+        return exists(path)
+    return True
+
+
+def entries(folder: Path) -> list[Path]:
+    """Return a folder's entries, sorted. Unlike `glob`, raise if it cannot be read."""
+    return sorted(folder.iterdir()) if is_dir(folder) else []
+
+
+def is_file(path: Path) -> bool:
+    return stat.S_ISREG(mode_of(path))
+
+
+def is_dir(path: Path) -> bool:
+    return stat.S_ISDIR(mode_of(path))
 
 
 @contextmanager

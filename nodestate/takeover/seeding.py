@@ -40,7 +40,7 @@ from nodestate.storage.journal import Journal
 from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.system.metrics import MetricsRegistry
-from nodestate.system.portable import sync_directory
+from nodestate.system.portable import exists, sync_directory
 from nodestate.takeover.reading import Imported
 
 _NO_DATA: Final = frozenset({LOCK_NAME, RESCUED_FOLDER, "lost+found"})
@@ -81,7 +81,7 @@ async def seed_directory(config: ServerConfig, imported: Imported) -> None:
 def _new_directory(config: ServerConfig) -> Iterator[SystemDisk]:
     directory = Path(os.path.realpath(config.data_dir))
     try:
-        is_there = directory.exists()
+        is_there = exists(directory)
         with _in_place(directory, config) if is_there else _aside(directory) as disk:
             yield disk
     except OSError as error:
@@ -93,7 +93,7 @@ def _new_directory(config: ServerConfig) -> Iterator[SystemDisk]:
 @contextmanager
 def _aside(directory: Path) -> Iterator[SystemDisk]:
     """Yield a temporary directory beside `directory`, and rename it to that after success."""
-    made = [one for one in directory.parents if not one.exists()]
+    made = [one for one in directory.parents if not exists(one)]
     staged = None
     try:
         directory.parent.mkdir(parents=True, exist_ok=True)

@@ -15,6 +15,7 @@ from nodestate.client import SyncClient
 from nodestate.errors import ResponseError
 from nodestate.local.processes import Setting
 from nodestate.storage.encryption import KEYRING_FILE
+from nodestate.system.portable import exists
 from nodestate.testing import running_cluster
 from nodestate.testing.agents import Agents
 from nodestate.testing.cluster import Cluster
@@ -79,9 +80,7 @@ def _restart_as_copy(earlier: Cluster, usual: Cluster) -> None:
     with path.open("wb") as file:
         usual.client.operator.save_snapshot(file.write, all_keys=False)
     keyring = usual.processes[0].files.data_dir / KEYRING_FILE
-    imported = read_snapshot(
-        path, keyring if keyring.exists() else None, index_margin=1
-    )
+    imported = read_snapshot(path, keyring if exists(keyring) else None, index_margin=1)
     earlier.run(earlier.servers.kill(process))
     shutil.rmtree(process.files.data_dir)
     seed_server(process.files.config_path, process.files.data_dir, imported)

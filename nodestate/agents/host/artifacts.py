@@ -45,6 +45,7 @@ from nodestate.errors import system_reason
 from nodestate.jobspec.blocks import Artifact, blocks_of
 from nodestate.jobspec.sources import Source, SourceError, read_source, shown_source
 from nodestate.model.job import Task
+from nodestate.system.portable import exists
 
 DOWNLOAD_BYTES_MAX: Final = 100 * 10**9
 ARTIFACT_S_MAX: Final = 1800.0
@@ -121,7 +122,7 @@ class Artifacts:
 
     def _is_marked(self, artifact: Artifact) -> bool:
         root, mark = self._folder.root, self._mark_of(artifact)
-        return any(one.joinpath(*mark).exists() for one in (root, root / IN_MEMORY))
+        return any(exists(one.joinpath(*mark)) for one in (root, root / IN_MEMORY))
 
     def _mark(self, artifact: Artifact, written: set[Parts]) -> None:
         tree, mark = Tree(self._folder.root), self._mark_of(artifact)

@@ -14,7 +14,13 @@ import psutil
 from nodestate.clock import IdSource
 from nodestate.errors import ConfigError, system_reason
 from nodestate.model.node import Record
-from nodestate.system.portable import sync_directory, writing_whole
+from nodestate.system.portable import (
+    entries,
+    exists,
+    is_dir,
+    sync_directory,
+    writing_whole,
+)
 
 
 class _Stored(Record, frozen=True, kw_only=True):
@@ -45,8 +51,7 @@ class DataDirectory:
 
     def kept_ids(self) -> list[str]:
         """Return the ids of the allocations that have a folder in `kept`."""
-        paths = self.kept.iterdir() if self.kept.is_dir() else ()
-        return sorted(one.name for one in paths if one.is_dir())
+        return [one.name for one in entries(self.kept) if is_dir(one)]
 
     def lock_tasks(self) -> bool:
         """Try to take `tasks_lock`; return `False` while an earlier agent's tasks are stopping."""
@@ -95,7 +100,7 @@ def boot_id() -> str:
 
 def make_passable(path: Path) -> None:
     """Create a directory if it is missing, traversable by all users whatever the umask."""
-    if not path.is_dir():
+    if not is_dir(path):
         path.mkdir(0o711, parents=True)
         path.chmod(0o711)
 
@@ -110,7 +115,7 @@ def replace_file(path: Path, content: bytes, *, is_synced: bool = False) -> None
 
 
 def _identity(path: Path, ids: IdSource) -> _Stored:
-    if path.exists():
+    if exists(path):
         # An earlier start may have failed at this sync. A power cut would then make a new node.
         sync_directory(path.parent)
     else:

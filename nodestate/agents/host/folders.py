@@ -37,7 +37,7 @@ from nodestate.agents.host.tree import (
     remove_tree,
 )
 from nodestate.errors import system_reason
-from nodestate.system.portable import sync_all
+from nodestate.system.portable import exists, sync_all
 
 SPACE_USED_MAX: Final = 0.8
 INODES_USED_MAX: Final = 0.7
@@ -104,31 +104,38 @@ class LocalFolders:
     def make_at_once(self, launch: Launch, payload: Payload | None) -> None:
         own = Path(launch["directory"])
         self._small.discard(own.parent.name)
-        tree, is_new = Tree(own.parent), not os.path.lexists(own / SECRETS)
+        tree, is_new = (
+            Tree(own.parent),
+            not exists(own / SECRETS, follow_symlinks=False),
+        )
         is_first = is_new and not any(tree.root.glob(f"*/{SECRETS}"))
-        if is_first or not os.path.lexists(tree.root / SHARED):
+        if is_first or not exists(tree.root / SHARED, follow_symlinks=False):
             _make_shared(tree)
         user, group = (
             -1 if x is None else x for x in (launch["user"], launch["group"])
         )
         owner = Access(0o700, user, group)
         for parts in ((own.name,), (own.name, "local"), (own.name, "tmp")):
-            if is_new or not os.path.lexists(tree.root.joinpath(*parts)):
+            if is_new or not exists(tree.root.joinpath(*parts), follow_symlinks=False):
                 with tree.directory(parts, owner) as directory:
                     os.fchown(directory, user, group)  # it may come from a sticky disk
         is_secret = payload is not None and payload.path.parts[0] == SECRETS
         if payload and is_new and not is_secret:
             _write_payload(own, payload, owner)
-        if is_first or (tree.root / IN_MEMORY).exists():
+        if is_first or exists(tree.root / IN_MEMORY):
             self._put_in_memory(tree, [IN_MEMORY], _PRIVATE)
         if (tree.root / IN_MEMORY).is_mount():
             self._put_in_memory(tree, [own.name, SECRETS], owner)
         else:
             with suppress(OSError):  # or a later agent would mount under running tasks
                 (tree.root / IN_MEMORY).rmdir()
-        if not os.path.lexists(own / SECRETS):
+        if not exists(own / SECRETS, follow_symlinks=False):
             _make_directory(tree, [own.name, SECRETS], owner)
-        if payload and is_secret and not os.path.lexists(own / payload.path):
+        if (
+            payload
+            and is_secret
+            and not exists(own / payload.path, follow_symlinks=False)
+        ):
             _write_payload(own, payload, owner)
 
     def _put_in_memory(self, tree: Tree, parts: Sequence[str], owner: Access) -> None:
@@ -192,7 +199,7 @@ def unmount_secrets(below: Path) -> None:
 
 def _hand_over_sticky_disk(launch: Launch) -> None:
     own, user, group = Path(launch["directory"]), launch["user"], launch["group"]
-    if user is None or group is None or not own.exists() or own.stat().st_uid == user:
+    if user is None or group is None or not exists(own) or own.stat().st_uid == user:
         return
     with suppress(FileNotFoundError):
         if (old_user := (own / "local").lstat().st_uid) != user:
@@ -227,7 +234,7 @@ def _write_payload(own: Path, payload: Payload, owner: Access) -> None:
 
 
 def _move(old: Tree, new: Tree, folder: str, name: str) -> None:
-    if os.path.lexists(new.root / folder / name):
+    if exists(new.root / folder / name, follow_symlinks=False):
         return
     with ExitStack() as opened:
         try:

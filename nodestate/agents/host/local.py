@@ -19,7 +19,14 @@ from nodestate.agents.host.threads import Threads
 from nodestate.agents.host.tree import SHARED, Access, Tree, hand_over
 from nodestate.clock import Clock
 from nodestate.errors import ConfigError
-from nodestate.system.portable import allow_open_files, sync_data, sync_directory
+from nodestate.system.portable import (
+    allow_open_files,
+    entries,
+    is_dir,
+    is_file,
+    sync_data,
+    sync_directory,
+)
 
 OPEN_FILES: Final = 65_536
 """The limit on open files that tasks inherit, if the hard limit allows it. Nomad's systemd unit
@@ -82,7 +89,7 @@ def _take_over(directory: DataDirectory) -> None:
         with tree.directory(parts) as opened:
             passable.give(opened)
     for path in directory.path.iterdir():  # an operator may keep volumes here too
-        is_ours = path.is_file() or path.name in ("records", "kept", "sessions")
+        is_ours = is_file(path) or path.name in ("records", "kept", "sessions")
         if is_ours and (owner := path.lstat().st_uid):
             hand_over(path, owner, 0, 0)
     for path in directory.allocations.iterdir():
@@ -120,18 +127,17 @@ class LocalStore:
         """The files that `replace` has renamed, and whose folder it then failed to sync."""
 
     def names(self, folder: str) -> list[str]:
-        path = self._path / folder
-        return sorted(one.name for one in path.iterdir()) if path.is_dir() else []
+        return [one.name for one in entries(self._path / folder)]
 
     def read(self, name: str) -> bytes | None:
         path = self._path / name
-        return path.read_bytes() if path.is_file() else None
+        return path.read_bytes() if is_file(path) else None
 
     async def replace(self, name: str, content: bytes) -> None:
         path = self._path / name
 
         def write() -> None:
-            if not path.parent.is_dir():
+            if not is_dir(path.parent):
                 self._synced_folders.discard(path.parent)
                 path.parent.mkdir(0o700, exist_ok=True)
             self._sync_once(path.parent)

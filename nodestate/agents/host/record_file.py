@@ -29,6 +29,7 @@ from nodestate.agents.host.threads import WRITERS
 from nodestate.model.allocation import TaskState
 from nodestate.model.encoding import encode_json, from_json_value
 from nodestate.model.node import Record
+from nodestate.system.portable import entries, exists
 
 FOLDER: Final = "records"
 PAGE_BYTES: Final = 4096
@@ -81,11 +82,11 @@ def recorded_ids(machine: Machine) -> list[str]:
 def migrating_names(data_dir: Path) -> list[str]:
     """Return the names of the allocations whose `migrate` disks are in a data directory. Blocks."""
     names = set()
-    for path in data_dir.glob(f"{FOLDER}/*"):
+    for path in entries(data_dir / FOLDER):
         content = path.read_bytes()
         middle = len(content) // 2
         halves = filter(None, map(_decoded, (content[:middle], content[middle:])))
-        if (data_dir / "alloc" / path.name).exists():
+        if exists(data_dir / "alloc" / path.name):
             names |= {x.record.assignment.name for x in halves if x.record.migrates}
     return sorted(names)
 

@@ -56,6 +56,7 @@ from nodestate.formats.sealing import new_key_pair
 from nodestate.local.ending import cleaning_up_at_end
 from nodestate.model.acl import secret_digest
 from nodestate.model.text import NANOSECONDS, host_and_port
+from nodestate.system.portable import exists, is_dir
 from nodestate.tls import certificates
 from nodestate.tls.certificates import Authority, Subject
 
@@ -221,7 +222,10 @@ def _init(session: Session) -> None:
         NODE_UNIT_FILE: _NODE_UNIT.encode(),
     }
     public_keys, about_key = tuple(args.backup_public_key), ""
-    is_taken = any(os.path.lexists(folder / x) for x in (BACKUP_KEY, BACKUP_PUBLIC_KEY))
+    is_taken = any(
+        exists(folder / x, follow_symlinks=False)
+        for x in (BACKUP_KEY, BACKUP_PUBLIC_KEY)
+    )
     if is_taken and not public_keys:
         about_key = f"Warning: they open no variable until each server's folder has your key in {BACKUP_PUBLIC_KEY}.\n"
     elif not public_keys:
@@ -650,11 +654,11 @@ def _write_all(folder: Path, files: _Files) -> None:
     """Write new files and new folders into `folder`: all of them, or none."""
     tops = dict.fromkeys(folder / name.partition("/")[0] for name in files)
     for path in tops:
-        if os.path.lexists(path):
+        if exists(path, follow_symlinks=False):
             raise CommandError(f"{path} is there already, and is not overwritten")
     with cleaning_up_at_end(), ExitStack() as undoing:
         try:
-            if not folder.is_dir():
+            if not is_dir(folder):
                 folder.mkdir(FOLDER_MODE, parents=True)
                 undoing.callback(shutil.rmtree, folder, ignore_errors=True)
             for inner in dict.fromkeys((folder / name).parent for name in files):

@@ -32,7 +32,7 @@ from nodestate.config.settings import (
 from nodestate.config.sources import load_config
 from nodestate.formats.texts import read_text
 from nodestate.local.ending import cleaning_up_at_end
-from nodestate.system.portable import sync_directory
+from nodestate.system.portable import exists, sync_directory
 
 ADMIN_FILE: Final = "admin.env"
 SETTINGS_FILE: Final = "server.toml"
@@ -69,10 +69,10 @@ def servers_around(settings: Path) -> Servers:
     The result is empty if the file is in no such folder, as when a server's folder was copied out.
     """
     folder = settings.parent.resolve().parent
-    if settings.name != SETTINGS_FILE or not (folder / CA_CERTIFICATE).exists():
+    if settings.name != SETTINGS_FILE or not exists(folder / CA_CERTIFICATE):
         return {}
     has_others = len(list(folder.glob(f"*/{SETTINGS_FILE}"))) > 1
-    return read_servers(folder) if has_others or (folder / CA_KEY).exists() else {}
+    return read_servers(folder) if has_others or exists(folder / CA_KEY) else {}
 
 
 def entry_of(server: ServerConfig) -> ServerEntry:

@@ -1,6 +1,5 @@
 """The commands `operator`, `server`, `system` and `monitor`, which administer the servers."""
 
-import os
 import shlex
 from pathlib import Path
 from typing import Annotated, Final
@@ -24,6 +23,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import columns, pairs, point_in_time, yes_no
 from nodestate.client import Client
 from nodestate.errors import NodestateError, system_reason
+from nodestate.system.portable import exists
 from nodestate.wire.operator import Member
 lazy from nodestate.takeover import handing_back, reading
 
@@ -330,7 +330,7 @@ def _hand_back(
     again.
     """
     args, console = session.args, session.console
-    if os.path.lexists(copy):
+    if exists(Path(copy), follow_symlinks=False):
         raise CommandError(f"{copy} exists: the copy must be a new file")
     snapshots.refuse_pipe(imported)
     with error_prefix(f"Error reading {args.latest}"):

@@ -41,6 +41,7 @@ from nodestate.local.node import NAME, local_node
 from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
 from nodestate.local.simulated import simulated_nodes
 from nodestate.model.text import parse_bool
+from nodestate.system.portable import entries, is_dir
 lazy from nodestate.replication.wipes import is_wiped_and_unused
 lazy from nodestate.takeover.rehearsal import Rehearsal, read_rehearsal
 
@@ -135,7 +136,7 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
             tempfile.TemporaryDirectory(prefix="nodestate-up-")
         )
         directory = Path(name).resolve()
-        configs = sorted(directory.glob(CONFIGS))
+        configs = [one for one in entries(directory) if one.match(CONFIGS)]
         if not configs:
             _forget_if_unused(directory)  # an earlier rehearsal may have left its token
         _check_rehearsal(session, directory)
@@ -250,7 +251,7 @@ def _check_rehearsal(session: Session, directory: Path) -> None:
             "A rehearsal takes neither -node nor -demo nor -nodes: it has only the "
             "snapshot's nodes, and none of its tasks may really run"
         )
-    has_cluster = any(directory.glob(CONFIGS)) or _has_data(directory)
+    has_cluster = any(directory.glob(CONFIGS)) or _data_folders(directory)
     if snapshot and has_cluster and not _is_wiped(directory):
         raise CommandError(
             f"{args.data_dir} has a cluster already, and -from only starts a new one",
@@ -260,12 +261,13 @@ def _check_rehearsal(session: Session, directory: Path) -> None:
 
 def _is_wiped(directory: Path) -> bool:
     """Say whether every server is stopped, and had its data removed while it was still running."""
-    folders = [one for one in directory.glob("data/server*") if one.is_dir()]
+    folders = _data_folders(directory)
     return bool(folders) and all(map(is_wiped_and_unused, folders))
 
 
-def _has_data(directory: Path) -> bool:
-    return any(path.is_dir() for path in directory.glob("data/server*"))
+def _data_folders(directory: Path) -> list[Path]:
+    paths = entries(directory / "data")
+    return [one for one in paths if one.name.startswith("server") and is_dir(one)]
 
 
 def _forget_if_unused(directory: Path) -> None:
@@ -273,7 +275,7 @@ def _forget_if_unused(directory: Path) -> None:
 
     Without data nothing depends on the configured ports, so the next start may choose others.
     """
-    if not _has_data(directory):
+    if not _data_folders(directory):
         for pattern in (CONFIGS, SECRET_NAME, f"data/{TOKEN_NAME}"):
             for path in directory.glob(pattern):
                 path.unlink()

@@ -35,6 +35,7 @@ from nodestate.cli.session import (
 from nodestate.errors import NodestateError
 from nodestate.inventory.machines import some_of
 from nodestate.model.text import NANOSECONDS
+from nodestate.system.portable import exists
 from nodestate.system.resolving import ResolvingLoop
 from nodestate.system.systemd import LEFT
 from nodestate.wire.join_tokens import JoinText
@@ -222,7 +223,7 @@ def _checked(session: Session, settings: Mapping[str, Any]) -> Session:
     read_checks(agent)
     agent.client()
     data = Path(args.data_dir)
-    if service.has_files(data) and not (data / "agent.lock").exists():
+    if service.has_files(data) and not exists(data / "agent.lock"):
         raise CommandError(
             f"-data-dir {data} has files, but is not an agent's data directory: name an empty one"
         )
@@ -283,7 +284,7 @@ def _make_task_user(name: str) -> None:
     if name == TASK_USER:
         service.add_user(name, Path("/var/lib", name))
     user = service.account(name)
-    if user and name.startswith("nodestate") and not Path(user.pw_dir).exists():
+    if user and name.startswith("nodestate") and not exists(Path(user.pw_dir)):
         call("install", "-d", "-m700", f"-o{name}", f"-g{user.pw_gid}", user.pw_dir)
 
 
@@ -313,8 +314,8 @@ def _uninstall(session: Session) -> None:
     service.remove_unit(session, UNIT)
     CONTAINER_ORDER.unlink(missing_ok=True)
     resolved.configure(session, is_wanted=False)
-    if CONFIG.exists() and (data := _PARSER.parse([f"-config={CONFIG}"]).data_dir):
-        if Path(data, "node.json").exists():
+    if exists(CONFIG) and (data := _PARSER.parse([f"-config={CONFIG}"]).data_dir):
+        if exists(Path(data, "node.json")):
             as_agent = ("systemd-run", "-qPG", f"-pEnvironmentFile=-{VARIABLES}")
             call(*as_agent, *service.program(), "node", "stop-tasks", input="")
         service.keep_or_delete(session, Path(data), CONFIG, VARIABLES)
@@ -322,7 +323,7 @@ def _uninstall(session: Session) -> None:
 
 def _warn_of_disks(session: Session) -> bool:
     """Name the `migrate` disks whose only copy may be on this node; say whether there are any."""
-    if not CONFIG.exists():
+    if not exists(CONFIG):
         return False
     agent = replace(session, args=_AGENT.parse([f"-config={CONFIG}"]), environment={})
     data = Path(agent.args.data_dir)

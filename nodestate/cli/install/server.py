@@ -17,6 +17,7 @@ from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import SETTINGS, ServerConfig, environment_name, is_path
 from nodestate.config.sources import check_access, load_config
 from nodestate.formats.texts import read_text
+from nodestate.system.portable import exists
 from nodestate.system.systemd import NO_LEADER
 
 USER: Final = "nodestate"
@@ -146,7 +147,7 @@ def _brought_data(folder: Path, config: ServerConfig, data: Path) -> Path | None
 
     A server's folder has such a directory after an import, for example.
     """
-    if has_files(data) and not (data / "lock").exists():
+    if has_files(data) and not exists(data / "lock"):
         raise CommandError(
             f"data_dir {data} has files, but is not a server's data directory: name an empty one"
         )
@@ -240,6 +241,6 @@ def _move(brought: Path, data: Path, *, leaves_link: bool) -> None:
 def _uninstall(session: Session) -> None:
     """Stop and remove this machine's server; its backups stay."""
     service.remove_unit(session, UNIT)
-    if CONFIG.exists():
+    if exists(CONFIG):
         data = Path(load_config(CONFIG, {}, {}).data_dir)
         service.keep_or_delete(session, data, CONFIG.parent)

@@ -21,6 +21,7 @@ from nodestate.agents.host.mounts import mount_table
 from nodestate.cli.flags import switch
 from nodestate.cli.session import CommandError, Session
 from nodestate.local.ending import interrupted_at_end
+from nodestate.system.portable import exists
 from nodestate.system.systemd import HAS_LEADER, JOINED, NO_LEADER, REMOVED
 
 MARK: Final = "# Written by nodestate's install command.\n"
@@ -246,7 +247,7 @@ def _staged(files: Files) -> Iterator[dict[Path, Path]]:
                 replace_file(folder / "next", file.content, is_synced=True)
                 shutil.chown(folder / "next", 0, file.group)
                 (folder / "next").chmod(file.mode)
-                if path.exists():
+                if exists(path):
                     os.link(path, folder / "earlier", follow_symlinks=False)
             except OSError as error:
                 raise CommandError(f"Cannot write {path}: {error.strerror}") from error
@@ -342,14 +343,14 @@ def tell_warnings(session: Session, unit: Path) -> None:
 def remove_unit(session: Session, unit: Path) -> None:
     require_systemd()
     session.console.begin_changes()
-    if unit.exists():
+    if exists(unit):
         if not read_earlier(session, unit).startswith(MARK):
             raise CommandError(
                 f"{unit} was made by hand, so it is not removed: run 'install' first, which takes the unit over"
             )
         call("systemctl", "disable", "--now", unit.name)
         unit.unlink()
-        for path in filter(Path.exists, tunnel_order(unit)):
+        for path in filter(exists, tunnel_order(unit)):
             path.unlink()
             call("rmdir", "--ignore-fail-on-non-empty", path.parent)
         call("systemctl", "daemon-reload")

@@ -22,6 +22,7 @@ from nodestate.cli.session import CLIENT_VARIABLES, CommandError, Session, error
 from nodestate.errors import ConfigError, NodestateError, is_temporary, system_reason
 from nodestate.formats.texts import read_text, text_of
 from nodestate.system import systemd
+from nodestate.system.portable import exists
 from nodestate.wire.join_tokens import (
     AuthorityShown,
     JoinText,
@@ -136,7 +137,7 @@ async def trusting(session: Session, token: JoinText | None, data: Path) -> Sess
     path = data / CA_FILE
     if token is not None and token.fingerprint:
         try:
-            kept = path.read_text("ascii", errors="replace") if path.exists() else ""
+            kept = path.read_text("ascii", errors="replace") if exists(path) else ""
             if AuthorityShown(certificate=kept).fingerprint() != token.fingerprint:
                 pem = await _fetch_authority(session, token.fingerprint)
                 replace_file(path, pem.encode(), is_synced=True)
@@ -145,7 +146,7 @@ async def trusting(session: Session, token: JoinText | None, data: Path) -> Sess
     elif (
         session.setting("ca_cert", "CACERT")
         or session.setting("ca_path", "CAPATH")
-        or not path.exists()
+        or not exists(path)
     ):
         return session
     return _with(session, ca_cert=str(path), ca_path="", tls_skip_verify=False)

@@ -22,7 +22,7 @@ from nodestate.clock import Clock
 from nodestate.config.settings import AUDIT_ALL, ServerConfig
 from nodestate.errors import ConfigError
 from nodestate.system.metrics import MetricsRegistry
-from nodestate.system.portable import started_pool, sync_data
+from nodestate.system.portable import exists, started_pool, sync_data
 from nodestate.wire.problems import Problem
 
 # The audit log's files, rotated by size.
@@ -96,10 +96,10 @@ class AuditFile:
         """Rotate the files, dropping the oldest at the limit, and open a new current file."""
         # The current file is gone if an earlier rotation could not open a new file, as on a full
         # disk. Renaming the files again would then drop one more old file at each try.
-        if self._path.exists():
+        if exists(self._path):
             for number in range(self._files_max - 1, 0, -1):
                 older = self._numbered(number - 1)
-                if older.exists():
+                if exists(older):
                     older.replace(self._numbered(number))
             self._path.unlink(missing_ok=True)  # still there if it is the only file
         descriptor = _open(self._path)

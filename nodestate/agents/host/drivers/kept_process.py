@@ -17,6 +17,7 @@ import json
 import os
 import re
 import signal
+import stat
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -45,6 +46,7 @@ from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.agents.host.tree import remove_tree
 from nodestate.agents.host.usage import measure_task
 from nodestate.clock import Clock
+from nodestate.system.portable import is_file, mode_of
 from nodestate.wire.agent_proxy import ResourceUsage
 
 RECORD_BYTES: Final = 2048
@@ -341,9 +343,9 @@ def _usable_files(folder: Path) -> tuple[Path, Path, Path]:
     """
     orders, record, bell = (folder / name for name in ("orders", "record", "bell"))
     null = Path(os.devnull)
-    if not (orders.is_fifo() and bell.is_fifo()):
+    if not all(stat.S_ISFIFO(mode_of(one)) for one in (orders, bell)):
         orders = bell = null
-    return orders, record if record.is_file() else null, bell
+    return orders, record if is_file(record) else null, bell
 
 
 def _make_files(folder: Path) -> None:

@@ -41,6 +41,7 @@ from nodestate.agents.host.tree import remove_tree
 from nodestate.agents.host.usage import measure_task
 from nodestate.clock import Clock
 from nodestate.jobspec.features import MEMORY_LIMITS
+from nodestate.system.portable import entries
 from nodestate.wire.agent_proxy import ResourceUsage
 
 LOCK_POLL_S: Final = 0.1
@@ -149,7 +150,8 @@ class Processes:
         path = self._directory.kept / allocation_id
         try:
             names = {name for id_, name in self._found if id_ == allocation_id}
-            names |= await READERS.run(lambda: {x.name for x in path.glob("[!.]*")})
+            folders = await READERS.run(entries, path)
+            names |= {one.name for one in folders if not one.name.startswith(".")}
             for name in sorted(names):
                 process = self._kept((allocation_id, name))
                 async with process.attached():

@@ -25,6 +25,7 @@ from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory
 from nodestate.agents.host.drivers import commands
 from nodestate.agents.host.launch import folder_variables
+from nodestate.system.portable import exists
 
 SUPERVISOR: Final = (sys.executable, "-P", "-S", supervisor.__file__)
 KEPT_SESSION: Final = b"kept"
@@ -129,7 +130,7 @@ def find_tasks(directory: DataDirectory) -> dict[TaskKey, list[Member]]:
                 key, root = (record[2], record[3]), process.pid
             elif key is None:
                 key, root = _marked_task(process, directory), process.pid
-                if key and record and not (directory.allocations / key[0]).exists():
+                if key and record and not exists(directory.allocations / key[0]):
                     # The task belongs to a data directory that was moved away from our path.
                     moved_away.add(key[0])
             if key is not None:
