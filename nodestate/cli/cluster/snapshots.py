@@ -24,7 +24,7 @@ from nodestate.cli.terminal import columns, counted, pairs, size
 from nodestate.client import Client, files
 from nodestate.client.operator import SnapshotSent
 from nodestate.errors import NodestateError, ResponseError
-from nodestate.formats.sealing import is_public_key, seal, unseal
+from nodestate.formats.sealing import PUBLIC_KEY_ADVICE, is_public_key, seal, unseal
 from nodestate.formats.texts import PIPE_READ_ONCE, is_pipe
 from nodestate.model.encoding import encode_json
 from nodestate.model.versions import SAFE_RESTORES_VERSION
@@ -127,9 +127,7 @@ def _save_keys(session: Session, keyring: str, keys: bytes) -> None:
 def check_public_keys(flag: str, keys: list[str]) -> None:
     # The error does not quote the value, which may be a private key given by mistake.
     if not all(map(is_public_key, keys)):
-        raise CommandError(
-            f"{flag}: is not a public age key: 'age-keygen -y FILE' prints one"
-        )
+        raise CommandError(f"{flag}: is not a public age key: {PUBLIC_KEY_ADVICE}")
 
 
 async def _save_sealed(
