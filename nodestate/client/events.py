@@ -13,8 +13,14 @@ from nodestate.client.messages import Repeat, Reply, Request, differ, path_of
 from nodestate.client.reads import check_strings, nonempty_strings
 from nodestate.client.transport import PAUSE_S_MIN, Part, Transport
 from nodestate.errors import ResponseError, UnreachableError
-from nodestate.wire.events import EventsStreamed, GapShown
-from nodestate.wire.positions import UNNAMED, Position, parse_position, position_after
+from nodestate.wire.events import (
+    UNNAMED,
+    EventsStreamed,
+    GapShown,
+    Position,
+    parse_position,
+    position_after,
+)
 
 SILENCE_S_MAX: Final = 35.0
 """Servers send a heartbeat every 25 seconds; Nomad sends one every 30."""

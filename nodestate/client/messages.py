@@ -11,8 +11,8 @@ import msgspec
 
 from nodestate.client.decoding import decode_answer
 from nodestate.errors import ResponseError
+from nodestate.wire.events import POSITION_HEADER, position_after
 from nodestate.wire.nodes import CLUSTER_HEADER
-from nodestate.wire.positions import POSITION_HEADER, position_after
 
 REQUEST_TIMEOUT_S: Final = 10.0
 """A request's timeout, without any blocking wait; longer than a server's timeout for a write."""

@@ -43,9 +43,9 @@ from nodestate.errors import (
 )
 from nodestate.model.encoding import encode_json
 from nodestate.system.portable import REFUSAL_S_MAX
+from nodestate.wire.events import position_after
 from nodestate.wire.history import AT_INDEX_HEADER
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
-from nodestate.wire.positions import position_after
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
 NO_PAST: Final = "this server cannot read the past: it answered with the present"

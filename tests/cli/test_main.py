@@ -450,7 +450,7 @@ def test_a_command_that_asks_a_server_loads_only_what_it_needs(words):
     assert "aiohttp" in loaded
     assert "nodestate.cli.overview" not in loaded
     assert loaded.isdisjoint({"cryptography", "lark", "re2", "structlog", "uvloop"})
-    assert len([name for name in loaded if name.startswith("nodestate.")]) <= 113
+    assert len([name for name in loaded if name.startswith("nodestate.")]) <= 112
 
 
 @pytest.mark.slow

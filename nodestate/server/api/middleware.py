@@ -39,8 +39,8 @@ from nodestate.server.api.web import WebPage
 from nodestate.server.calls.authorization import authorize
 from nodestate.server.calls.options import NO_QUERY, Query
 from nodestate.server.calls.problems import INTERNAL, problem_of
+from nodestate.wire.events import POSITION_HEADER, position_after
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
-from nodestate.wire.positions import POSITION_HEADER, position_after
 from nodestate.wire.problems import Problem
 
 PARAMETERS_MAX: Final = 64

@@ -35,6 +35,7 @@ from nodestate.server.api.route import (
     integer,
 )
 from nodestate.wire import MAY_BE_ABSENT
+from nodestate.wire.events import POSITION_HEADER
 from nodestate.wire.nodes import (
     APPLIED_KEYS,
     CLUSTER_HEADER,
@@ -46,7 +47,6 @@ from nodestate.wire.nodes import (
     FullNode,
     NodeStub,
 )
-from nodestate.wire.positions import POSITION_HEADER
 from nodestate.wire.work import AllocationStub, FullAllocation, TaskStateShown
 
 # JSON Schemas. A record has one schema for requests and another for responses. Responses have every

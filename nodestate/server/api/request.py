@@ -32,8 +32,8 @@ from nodestate.server.calls.options import (
     ReadOptions,
 )
 from nodestate.server.calls.problems import too_large
+from nodestate.wire.events import OLDEST, Position, parse_position
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REASON_CHARACTERS_MAX
-from nodestate.wire.positions import OLDEST, Position, parse_position
 from nodestate.wire.problems import Problem, ProblemError
 
 # Query parameters: split, decoded, and validated in the same order as in Nomad.

@@ -47,9 +47,8 @@ from nodestate.server.calls.waiting import (
 )
 from nodestate.watches.event_buffer import Gap, Recorded
 from nodestate.watches.watch import Waiter, table_key
-from nodestate.wire.events import EventsStreamed
+from nodestate.wire.events import EventsStreamed, Position, position_after
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
-from nodestate.wire.positions import Position, position_after
 from nodestate.wire.problems import ProblemError
 from nodestate.wire.waits import WATCH_WAIT_S
 
