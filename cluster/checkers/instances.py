@@ -429,9 +429,7 @@ class InstanceJudge:
             return
         if life is not before and any(one.is_canary for one in (life, *chain[1:])):
             return
-        # An allocation that follows a job's stop, a scale-down or finished work is not a
-        # replacement, and gets no data.
-        if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):
+        if self._is_no_replacement(life, chain):
             return
         # A lost original may have finished the work, so that its copy's successor was spared.
         reason = StopReason.DONE_MEANWHILE
@@ -440,16 +438,6 @@ class InstanceJudge:
         }
         finished = {x.record.version_key for x in lives[:first] if self._is_over(x)}
         if (spared & finished) - {life.record.version_key}:
-            return
-        # A new version of batch work that has failed by itself is no replacement either. The work
-        # may have failed before any of its processes started.
-        if any(
-            old.client_status == FAILED
-            and not old.is_server_terminal
-            and old.job_type is JobType.BATCH
-            and old.job_version < life.record.job_version
-            for old in (one.record for one in chain[:-1])
-        ):
             return
         # The agent removes what the servers have collected, and what a full disk has no room for.
         # `_check_restored_disk` judges what a restore has undone.
@@ -487,7 +475,7 @@ class InstanceJudge:
         # The allocations in the next two cases get no data even without a restore.
         if any(one.host is not life.host or one.is_canary for one in chain):
             return
-        if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):
+        if self._is_no_replacement(life, chain):
             return
         first_run = life.host.runs(chain[0].record.id)[0]
         if self._may_lose(life, first_run):
@@ -495,6 +483,26 @@ class InstanceJudge:
         self._judge.count("sticky disks judged after a restore")
         if first_run not in life.host.machine.folders.written[life.record.id]:
             life.host.blame(RESTORED, f"{life} lacks the data of {chain[0]}")
+
+    def _is_no_replacement(self, life: _Life, chain: list[_Life]) -> bool:
+        """Say whether `life` is due no data of the earlier allocations in its instance's `chain`.
+
+        That is so after a job's stop, a scale-down or finished work, and for a new version of batch
+        work that has failed by itself, even before any of its processes started.
+        """
+
+        def has_failed_as_older(old: Allocation) -> bool:
+            return (
+                old.client_status == FAILED
+                and not old.is_server_terminal
+                and old.job_type is JobType.BATCH
+                and old.job_version < life.record.job_version
+            )
+
+        return any(
+            one.is_given_up or self._is_over(one) or has_failed_as_older(one.record)
+            for one in chain[:-1]
+        )
 
     def _may_lose(self, life: _Life, run: SimulatedRun) -> bool:
         """Say whether garbage collection, a lost agent record or a full disk may have lost data."""
