@@ -308,6 +308,8 @@ async def test_a_system_job_whose_canaries_promote_themselves_runs_with_a_warnin
 async def test_a_job_is_not_put_into_another_namespace_than_it_names(
     api, path, own, status
 ):
+    add_namespaces(api, "prod", "staging")
+
     answer = await api.put(f"/v1/{path}", {"Job": job_body("web", Namespace=own)})
 
     assert answer.status == status
