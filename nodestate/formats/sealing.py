@@ -62,7 +62,9 @@ def unseal(sealed: bytes, identity: Path) -> bytes:
             " -pq; a keyring goes with -keyring"
         )
     if not sealed:
-        raise TextError("the snapshot has no sealed keys, and needs a keyring instead")
+        raise TextError(
+            "the snapshot has no sealed keys: leave out -identity; a keyring goes with -keyring"
+        )
     try:
         content: bytes = pyrage.decrypt(sealed.lstrip(), identities)
     except pyrage.DecryptError, OSError:

@@ -27,7 +27,7 @@ from tests.server.api.conftest import running_api
 from tests.server.api.guarding import KINDS, guard
 
 VARIABLE, BODY = "/v1/var/app/db", {"Items": {"password": "secret"}}
-PUBLIC, _ = new_key_pair()
+PUBLIC, PRIVATE = new_key_pair()
 OTHER_KEY = b64encode(bytes(32)) + b"\n"
 
 
@@ -133,6 +133,15 @@ async def test_without_acls_a_plain_save_is_a_whole_backup(old, new, tmp_path):
     assert not read_snapshot(tmp_path / "backup.snap").report.losses
     assert restored.code == 0
     assert (await new.get(VARIABLE)).json["Items"] == BODY["Items"]
+
+
+async def test_a_file_with_open_keys_is_not_said_to_need_a_keyring(old, tmp_path):
+    (tmp_path / "key").write_bytes(PRIVATE)
+    await snapshot(old, "save")
+
+    ran = await snapshot(old, "restore -identity key")
+
+    assert (ran.code, "leave out -identity" in ran.err) == (1, True)
 
 
 @pytest.mark.parametrize(
