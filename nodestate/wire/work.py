@@ -301,7 +301,7 @@ class FullEvaluation(Evaluation, frozen=True, kw_only=True):
 
 
 class EvaluationsSent(Record, frozen=True, kw_only=True):
-    """The evaluations to delete: by their ids, or by a filter over all namespaces."""
+    """The evaluations to delete: by their ids, or by a filter."""
 
     eval_ids: tuple[str, ...] = msgspec.field(name="EvalIDs", default=())
     filter: str = ""

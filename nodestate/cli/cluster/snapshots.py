@@ -208,7 +208,7 @@ def _unsealed(path: Path, identity: Path) -> bytes:
         Flag(
             "keyring",
             "<file>",
-            "the keys from 'save -keyring'; without them a new cluster opens no variable",
+            "the keys from 'save -keyring', if the snapshot lacks them",
         ),
         switch(
             "yes",
