@@ -130,7 +130,7 @@ async def test_a_filter_deletes_only_in_the_namespace_that_is_named(
     path = f"/v1/evaluations?namespace={namespace}"
     await api.ask("DELETE", path, {"Filter": "Priority == 50"})
 
-    assert await count(api, "namespace=prod") == len(evaluations(api)) == left
+    assert await count(api, "namespace=prod") == len(evaluations(api, "db")) == left
 
 
 @pytest.mark.parametrize(("batches", "status"), [(0, 503), (1, 504), (2, 504)])
