@@ -324,10 +324,11 @@ async def test_token_update_replaces_the_policies_and_roles_that_flags_give(
     scripted, run
 ):
     scripted.on(TOKEN, Answer(token()))
+    scripted.on("/v1/acl/policy/a", Answer({"Name": "a"}))
 
     await run("acl token update -policy=a -role-name=b", ACCESSOR)
 
-    body = scripted.asked[1].body
+    body = scripted.asked[-1].body
     assert (body["Policies"], body["Roles"]) == (["a"], [{"ID": "", "Name": "b"}])
 
 
@@ -359,16 +360,18 @@ def test_control_characters_in_policy_rules_are_replaced():
     assert printable('a {\n\tb\x1b[2J\r"é"}') == 'a {\n\tb\ufffd[2J\ufffd"é"}'
 
 
-async def test_giving_a_token_an_unknown_policy_prints_a_warning(run):
+async def test_token_update_refuses_an_unknown_policy_unless_the_token_has_it(run):
     async with running_api(acl_enabled=True) as api:
         secret = (await api.put("/v1/acl/bootstrap")).json["SecretID"]
         flags = f"-address=http://127.0.0.1:{api.port} -token={secret}"
         await run(f"acl policy apply {flags} ops -", typed='node { policy = "read" }')
-
-        made = await run(f"acl token create {flags} -json -policy op -policy ops")
+        made = await run(f"acl token create {flags} -json -policy ops")
         accessor = json.loads(made.out)["AccessorID"]
-        updated = await run(f"acl token update {flags} -policy op {accessor}")
-        mended = await run(f"acl token update {flags} -policy ops {accessor}")
 
-    warning = 'Warning: policy "op" does not exist, and grants nothing until it does\n'
-    assert (made.code, made.err, updated.err, mended.err) == (0, warning, warning, "")
+        misspelt = await run(f"acl token update {flags} -policy op {accessor}")
+        await run(f"acl policy delete {flags} ops")
+        kept = await run(f"acl token update {flags} -policy ops {accessor}")
+
+    warning = 'Warning: policy "ops" does not exist, and grants nothing until it does\n'
+    assert (misspelt.code, 'no policy "op"' in misspelt.err) == (1, True)
+    assert (made.err, kept.code, kept.err) == ("", 0, warning)

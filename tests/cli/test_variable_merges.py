@@ -23,7 +23,7 @@ async def items_of(api):
 
 async def test_a_merge_creates_sets_removes_and_keeps_the_rest(api, run):
     assert (await run("var put -merge a kept=1 set=2 gone=3")).code == 0
-    assert (await run("var put -merge a set=4 gone= new=5")).code == 0
+    assert (await run("var put -merge -unset gone a set=4 new=5")).code == 0
 
     assert await items_of(api) == {"kept": "1", "set": "4", "new": "5"}
 
@@ -33,7 +33,7 @@ async def test_a_file_is_merged_too_and_an_empty_value_is_kept(api, run):
     await api.put("/v1/var/a", {"Items": {"kept": "", "gone": "2"}})
     typed = json.dumps({"Items": {"new": "3"}})
 
-    assert (await run("var put -merge a - gone=", typed=typed)).code == 0
+    assert (await run("var put -merge -unset gone a -", typed=typed)).code == 0
     assert await items_of(api) == {"kept": "", "new": "3"}
 
 
