@@ -147,7 +147,6 @@ function releaseOf({ Release: release }) {
   return html`<span class="dim">${may.readServerLog() ? release : "needs agent:read"}</span>`;
 }
 
-/** Ports whose certificates end together share a line. */
 function certificatesOf({ Name: name, Certificates: ends }) {
   const ports = Object.keys(ends ?? {});
   if (!ports.length) return html`<span class="dim">${ends ? "none set" : "unknown"}</span>`;
@@ -168,7 +167,6 @@ function certificatesOf({ Name: name, Certificates: ends }) {
     });
 }
 
-/** Neighbours with the same advice share it, as in `nodestate doctor`. */
 function findingRow(finding, position, all) {
   const next = all[position + 1];
   const isShared = next?.Advice === finding.Advice && next?.Command === finding.Command;
