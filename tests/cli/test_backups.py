@@ -175,7 +175,9 @@ async def test_the_server_decides_which_keys_a_download_has(acl_enabled, public_
     assert answer.status == (412 if acl_enabled and is_unset else 200)
     assert has_open_key is (is_unset and not acl_enabled)
     assert (b"BEGIN AGE" in answer.body) is bool(public_keys)
-    assert answer.status == 200 or "backup_public_keys = []" in answer.text
+    if answer.status == 412:
+        assert "backup_public_keys = []" in answer.text
+        assert "-public-key or -keyring" in answer.text
 
 
 async def test_after_a_key_is_lost_only_a_save_without_keys_succeeds(
@@ -185,6 +187,7 @@ async def test_after_a_key_is_lost_only_a_save_without_keys_succeeds(
 
     saved = await snapshot(old, "save")
     assert (saved.code, "-no-keys" in saved.err) == (1, True)
+    assert "bring them back" in saved.err
     assert not (tmp_path / "backup.snap").exists()
 
     assert (await snapshot(old, "save -no-keys")).code == 0

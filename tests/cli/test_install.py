@@ -71,6 +71,14 @@ def test_a_rerun_changes_only_the_keys_that_it_names():
     assert 'no key "rak"' in dry_run("node install -unset meta.rak").err
 
 
+def test_a_data_directory_with_files_must_be_an_agents():
+    fill("own", "agent.lock")
+    fill("foreign", "notes")
+
+    assert dry_run("node install -data-dir own").code == 0
+    assert "is not an agent's" in dry_run("node install -data-dir foreign").err
+
+
 def test_only_a_token_that_is_given_as_a_flag_is_stored():
     assert "token" not in flags(NODESTATE_TOKEN="mine", NOMAD_TOKEN="mine")
     assert "token" in flags("-token its", NODESTATE_TOKEN="mine")

@@ -252,6 +252,20 @@ async def test_evaluations_are_deleted_by_a_filter_only_after_a_yes(scripted, ru
     ]
 
 
+@pytest.mark.parametrize(
+    ("flag", "where"),
+    [
+        ("", "all namespaces"),
+        ("-namespace=*", "all namespaces"),
+        ("-namespace=prod", 'namespace "prod"'),
+    ],
+)
+async def test_eval_delete_says_where_a_filter_would_delete(scripted, run, flag, where):
+    ran = await run(f"eval delete {flag} -filter x", typed="n\n")
+
+    assert f"that match, in {where}" in ran.out + ran.err
+
+
 async def test_agent_info_operator_metrics_and_namespace_inspect_print_server_data(
     site,
 ):
