@@ -228,7 +228,9 @@ async def _bring_variables_back(stage: RealStage, player: Player) -> None:
     """
     print("restoring the variables on emptied servers", file=sys.stderr, flush=True)
     variables, name = stage.variables, stage.leader() or stage.names[0]
-    saved = await stage.request(name, "GET", SNAPSHOT_PATH, within_s=WHOLE_S)
+    # A snapshot with its keys would restore even if the servers had lost theirs.
+    without_keys = f"{SNAPSHOT_PATH}?all_keys=false"
+    saved = await stage.request(name, "GET", without_keys, within_s=WHOLE_S)
     if saved is None:
         raise ClusterError(f"{name} saves no snapshot")
     for path in [*variables.paths, *["none"] * TAIL_ENTRIES]:
