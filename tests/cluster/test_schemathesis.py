@@ -89,7 +89,9 @@ class World:
         self.refill()
         until(lambda: self.list("/v1/deployments"))
         self.refill()
-        self.snapshot = self.session.get(f"{self.url}/v1/operator/snapshot").content
+        self.snapshot = self.session.get(
+            f"{self.url}/v1/operator/snapshot?keyring=true"
+        ).content
 
     def put(self, path, body):
         answer = self.session.put(f"{self.url}{path}", json=body, timeout=ANSWER_S)

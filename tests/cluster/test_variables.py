@@ -36,7 +36,7 @@ def test_no_file_has_a_variables_plaintext_and_a_restore_needs_the_key(tmp_path)
             headers = {"Idempotency-Key": f"key{query}"}
             server.ask("PUT", PATH + query, {"Items": ITEMS}, headers)
         assert server.get(PATH).json["Items"] == ITEMS
-        snapshot = server.get("/v1/operator/snapshot").body
+        snapshot = server.get("/v1/operator/snapshot?keyring=true").body
         keyring = server.get("/v1/operator/snapshot/keyring").body
         restore = f"/v1/operator/snapshot?keyring_bytes={len(keyring)}"
         for body, status in (keyring, 400), (keyring + snapshot, 200):

@@ -181,7 +181,7 @@ def test_history_survives_a_kill_unchanged_and_its_file_has_no_secrets(tmp_path)
             tokens = {"VaultToken": "hvs.vault", "ConsulToken": "consul-token"}
             ask("/v1/jobs", {"Job": job_body(Meta={"a": f"{name}-job"}, **tokens)})
             ask("/v1/var/app", {"Items": {"item-name": "item-value"}})
-        ask("/v1/operator/snapshot")
+        ask("/v1/operator/snapshot?all_keys=false")
         ask(f"/v1/node/{NODE_ID}/eligibility", {"Eligibility": "ineligible"})
         path = "/v1/history?kind=node,variable,acl_token&consistent"
         told = ask(path).json["Entries"]

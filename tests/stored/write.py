@@ -44,6 +44,7 @@ RELEASES = Path(__file__).parent / "releases"
 PLACE = Path("/run/stored")
 CODE = PLACE / "code"
 HTTP = "127.0.0.1:14646"
+SNAPSHOT = "/v1/operator/snapshot?keyring=true"
 UNSHARE = "unshare --map-root-user --mount --uts --net --pid --kill-child --mount-proc"
 HASTY = {
     "heartbeat_ttl_s_min": 1,
@@ -158,7 +159,7 @@ def tell_stories(server, telling):
 def write_server(folder, version):
     server = OldServer(PLACE / "cluster/server/data", version)
     tell_stories(server, 1)
-    server.save("/v1/operator/snapshot")  # which the server keeps as its own snapshot
+    server.save(SNAPSHOT)  # which the server keeps as its own snapshot
     tell_stories(server, 2)
     # Otherwise the release that opens the data would schedule before it is asked for its answers.
     server.set_scheduler(is_paused=True)
@@ -175,7 +176,7 @@ def write_server(folder, version):
     pack(PLACE / "cluster", folder / "server.tar.xz")
     # Only now: the backup's snapshot would leave no entry to replay.
     server.restart()
-    (folder / "backup.snap").write_bytes(server.save("/v1/operator/snapshot"))
+    (folder / "backup.snap").write_bytes(server.save(SNAPSHOT))
     if version >= VARIABLES_VERSION:
         shutil.copyfile(server.data / "keyring", folder / "backup.keyring")
     server.kill()
