@@ -21,7 +21,7 @@ import uvloop
 
 from nodestate import __version__, errors
 from nodestate.clock import Clock, IdSource, SystemClock, SystemIdSource
-from nodestate.config.backup_keys import warnings_about_backup_keys
+from nodestate.config.backup_keys import BACKUP_PUBLIC_KEY, warnings_about_backup_keys
 from nodestate.config.listening import warning_about_container, warnings_about_loopback
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import check_access
@@ -101,6 +101,8 @@ class Parts(NamedTuple):
     injected_faults: Callable[[], tuple[FaultShown, ...]] = tuple
     """Returns the faults that the servers of a local cluster have now."""
     node_order: NodeOrder = shuffled
+    has_key_file: bool = False
+    """Whether a `backup.pub` is beside the settings, even if it has no usable key."""
     is_local: bool = False
     """Whether this server belongs to a local cluster that `nodestate up` runs."""
     is_thrown_away: Callable[[], bool] = lambda: False
@@ -262,6 +264,7 @@ class Server:
             agents=router,
             clock_warning=self._timekeeper.warning,
             injected_faults=parts.injected_faults,
+            has_key_file=parts.has_key_file,
             is_local=parts.is_local,
             node_order=parts.node_order,
             checkups=self._checkups,
@@ -482,7 +485,10 @@ def run(
         logger.warning("check the keys for backups", advice=warning)
     if settings is not None:
         paths = (settings, Path(config.data_dir))
-        parts = parts._replace(is_thrown_away=lambda: not any(map(may_exist, paths)))
+        parts = parts._replace(
+            is_thrown_away=lambda: not any(map(may_exist, paths)),
+            has_key_file=may_exist(settings.with_name(BACKUP_PUBLIC_KEY)),
+        )
     gc.set_threshold(*GC_THRESHOLDS)
     try:
         uvloop.run(_serve_until_signalled(config, logger, logs, greet, parts))

@@ -63,6 +63,15 @@ def test_no_file_has_a_variables_plaintext_and_a_restore_needs_the_key(tmp_path)
         assert server.get(PATH).json["Items"] == ITEMS
 
 
+def test_a_key_file_without_a_usable_key_lets_no_open_key_out(tmp_path):
+    (tmp_path / "backup.pub").write_text("age1damaged")
+
+    with running_server(tmp_path) as server:
+        server.put(PATH, {"Items": ITEMS})
+
+        assert server.get("/v1/operator/snapshot").status == 412
+
+
 def plain(path):
     """Return a file's bytes, and behind them those of every compressed part in it."""
     content = path.read_bytes()

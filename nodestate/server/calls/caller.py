@@ -156,6 +156,7 @@ class Backend:
     - `receive_snapshot` starts receiving a snapshot that a client uploads.
     - `clock_warning` returns a text that says how far this machine's clock is off, or "".
     - `injected_faults` returns the faults that the servers of a local cluster have now.
+    - `has_key_file` says whether the operator has given a `backup.pub`, usable or not.
     - `is_local` says whether this server belongs to a local cluster that `nodestate up` runs.
     """
 
@@ -178,6 +179,7 @@ class Backend:
     agents: AgentRouter | None = None
     clock_warning: Callable[[], str] = lambda: ""
     injected_faults: Callable[[], tuple[FaultShown, ...]] = tuple
+    has_key_file: bool = False
     is_local: bool = False
     node_order: NodeOrder = shuffled
     history: History | None = None

@@ -118,6 +118,10 @@ async def save_snapshot(call: HttpCall) -> Reply:
         call.query, "all_keys"
     )
     needs_keys = not (has_keyring or does_without or public_keys == ())
+
+    def needs_seal() -> bool:
+        return backend.has_acls or backend.has_key_file
+
     is_current = await _catch_up(call)
     with backend.limit("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX):
         try:
@@ -126,12 +130,12 @@ async def save_snapshot(call: HttpCall) -> Reply:
                 backend.view.state,
                 backend.keyring,
                 public_keys,
-                may_be_open=lambda: needs_keys and not backend.has_acls,
+                may_be_open=lambda: needs_keys and not needs_seal(),
             )
             saved, missing = made.saved, made.missing_key_ids
             lost = f"{KEYS_MISSING}: {_some(missing)}"
             if missing and needs_keys:
-                is_lost = public_keys or not backend.has_acls
+                is_lost = public_keys or not needs_seal()
                 cure = f"{lost}; bring them back" if is_lost else HOW_TO_SEAL
                 raise ProblemError(Problem(412, NOT_SAVED.format(cure)))
             pieces = partial(_pieces, backend, made)
