@@ -444,9 +444,13 @@ class Evaluations(Part):
         an unknown id, raises `ResponseError`, and nothing is deleted.
         """
         check_strings("evaluation_ids", evaluation_ids)
+        namespace = self._calls.connections.everywhere.get("namespace", "")
+        # Nomad ignores the request's namespace here, and would delete in all.
+        is_narrowed = filter and namespace not in {"", "*"}
+        wanted = f"({filter}) and Namespace == `{namespace}`" if is_narrowed else filter
         reply = await self._calls.change(
             path_of("evaluations"),
-            EvaluationsSent(eval_ids=evaluation_ids, filter=filter),
+            EvaluationsSent(eval_ids=evaluation_ids, filter=wanted),
             method="DELETE",
             key=idempotency_key,
         )

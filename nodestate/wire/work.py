@@ -305,6 +305,7 @@ class EvaluationsSent(Record, frozen=True, kw_only=True):
 
     eval_ids: tuple[str, ...] = msgspec.field(name="EvalIDs", default=())
     filter: str = ""
+    namespace: str = ""
 
 
 class EvaluationsCounted(Record, frozen=True, kw_only=True):

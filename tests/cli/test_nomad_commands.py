@@ -266,6 +266,17 @@ async def test_eval_delete_says_where_a_filter_would_delete(scripted, run, flag,
     assert f"that match, in {where}" in ran.out + ran.err
 
 
+async def test_eval_delete_keeps_a_server_that_ignores_the_namespace_within_it(
+    scripted, run
+):
+    scripted.on("/v1/evaluations", Answer({"Count": 2}))
+
+    await run("eval delete -yes -namespace staging -filter x")
+
+    (sent,) = scripted.bodies("/v1/evaluations")
+    assert sent["Filter"] == "(x) and Namespace == `staging`"
+
+
 async def test_agent_info_operator_metrics_and_namespace_inspect_print_server_data(
     site,
 ):

@@ -73,7 +73,7 @@ NOMAD = {
     "evaluations.list": Parts(f"{PAGES} namespace job status"),
     "evaluation.read": Parts("related"),
     "evaluations.count": Parts("prefix filter namespace"),
-    "evaluations.delete": Parts("EvalIDs Filter"),
+    "evaluations.delete": Parts("namespace EvalIDs Filter"),
     "jobs.list": Parts(f"{PAGES} namespace meta"),
     "jobs.register": REGISTER,
     "job.register": REGISTER,
@@ -376,7 +376,7 @@ REFUSED = [
     ("PUT", "/v1/jobs?namespace=default", {"Job": job_body(), "Namespace": "staging"}, "different namespaces"),
     ("PUT", "/v1/job/web/scale?namespace=staging", SCALE | {"Namespace": "default"}, "not the request's namespace"),
     ("DELETE", "/v1/job/web", {"Namespace": "staging"}, "takes no Namespace"),
-    ("DELETE", "/v1/evaluations", {"Filter": "a == b", "Namespace": "default"}, "takes no Namespace"),
+    ("DELETE", "/v1/evaluations?namespace=a", {"Filter": "a == b", "Namespace": "default"}, "different namespaces"),
     # Keys
     ("PUT", "/v1/var/a", "5", "expected an object"),
     ("PUT", "/v1/var/a", ITEMS | {"CAS": 0}, '"CAS", expected the parameter cas'),

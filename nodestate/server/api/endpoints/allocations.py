@@ -407,6 +407,7 @@ async def delete_evaluations(call: HttpCall) -> Reply:
         )
     ids = tuple(dict.fromkeys(record_id(one, EVALUATION) for one in sent.eval_ids))
     wanted = filter_of(sent.filter, FilteredEvaluation)
+    call.take_namespace(sent.namespace)
     namespace = ALL_NAMESPACES
     if call.query.get("namespace"):
         namespace = request.read_namespace(call.query, may_be_all=True)
