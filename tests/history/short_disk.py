@@ -6,6 +6,7 @@ Run it in a mount namespace of its own, with a directory and the disk's size in 
 import random
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from tests.build import job_body
@@ -42,6 +43,15 @@ def main(directory, megabytes):
     with running_server(directory, **SETTINGS) as server:
         change_job(server, WRITES)
         assert server.get("/v1/job/web?consistent").json["Version"] == WRITES
+        history = (data / "history.sqlite").stat().st_ino
+        with suppress(OSError), (data / "another program's").open("ab", 0) as file:
+            while True:
+                file.write(bytes(4096))
+        with suppress(AssertionError, OSError):
+            for number in range(WRITES):
+                change_job(server, number)
+        server.kill()
+    assert (data / "history.sqlite").stat().st_ino == history
 
 
 if __name__ == "__main__":
