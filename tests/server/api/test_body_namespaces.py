@@ -10,7 +10,7 @@ from tests.server.api.guarding import KINDS
 MANAGER = KINDS["management"]
 TWIN = {"Type": "batch", "ParameterizedJob": {}}
 WRITES = {
-    "/v1/jobs": {"Job": job_body("new", Namespace="other")},
+    "/v1/jobs": {"Job": job_body("new", Namespace="default")},
     "/v1/job/web": {"Job": job_body("web", Meta={"a": "c"})},
     "/v1/job/twin/dispatch": {},
     "/v1/job/web/evaluate": {"JobID": "web"},

@@ -376,7 +376,7 @@ REFUSED = [
     ("PUT", "/v1/jobs?namespace=default", {"Job": job_body(), "Namespace": "staging"}, "different namespaces"),
     ("PUT", "/v1/job/web/scale?namespace=staging", SCALE | {"Namespace": "default"}, "not the request's namespace"),
     ("DELETE", "/v1/job/web", {"Namespace": "staging"}, "takes no Namespace"),
-    ("DELETE", "/v1/evaluations?namespace=a", {"Filter": "a == b", "Namespace": "default"}, "different namespaces"),
+    ("DELETE", "/v1/evaluations?namespace=a", {"Filter": "Priority == 1", "Namespace": "default"}, "different namespaces"),
     # Keys
     ("PUT", "/v1/var/a", "5", "expected an object"),
     ("PUT", "/v1/var/a", ITEMS | {"CAS": 0}, '"CAS", expected the parameter cas'),
