@@ -15,6 +15,8 @@ import {
   isLeaderless,
   mayBeOld,
   pause,
+  roleIn,
+  samples,
   startSampling,
 } from "./live/servers.js";
 import { may, session, startSession } from "./live/session.js";
@@ -29,9 +31,9 @@ import { JobsView } from "./views/jobs.js";
 import { KeyHelp, onShortcut } from "./views/keys.js";
 import { Blank } from "./views/parts.js";
 import { Search } from "./views/search.js";
-import { ServersBadge, ServersView } from "./views/servers.js";
 
 const AllocationView = lazy(() => import("./views/allocation.js"), "AllocationView");
+const ServersView = lazy(() => import("./views/servers.js"), "ServersView");
 const ServicesView = lazy(() => import("./views/services.js"), "ServicesView");
 const VariablesView = lazy(() => import("./views/variables.js"), "VariablesView");
 const SECTIONS = new Map([
@@ -95,6 +97,20 @@ function Header() {
         <${KeyHelp} />
       </div>
     </header>
+  `;
+}
+
+function ServersBadge() {
+  const sample = samples.at(-1);
+  if (!sample?.servers.length) return null;
+  const text = sample.leader ? `${sample.leader} leads` : "no leader known";
+  return html`
+    <a class="badge" href=${link("servers")} aria-label=${text}>
+      <span class="roles">
+        ${sample.servers.map(({ name }) => html`<i class=${roleIn(sample, name)} />`)}
+      </span>
+      <span class="cut optional">${text}</span>
+    </a>
   `;
 }
 

@@ -31,6 +31,8 @@ export const mayBeOld = () => isLeaderless() || isCutOff();
 export let diagnosis = { Findings: [] };
 export const alarms = () =>
   diagnosis.Findings.filter((one) => ["critical", "warning"].includes(one.Severity));
+export const signOf = ({ Severity }) =>
+  ({ critical: "down", warning: "closed" })[Severity] ?? "ready";
 export const pause = () => alarms().find((one) => one.Check === "scheduler-paused");
 
 addEventListener("signout", () => {

@@ -15,7 +15,7 @@ import {
 import { timeParameter } from "../live/past.js";
 import { holdsOn, rollsIn } from "../live/rolls.js";
 import { causeOf } from "../live/sentences.js";
-import { alarms } from "../live/servers.js";
+import { alarms, signOf } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { address, jobLink, link, nodeLink, route } from "../route.js";
 import { ruleLink, Rules } from "./health.js";
@@ -29,7 +29,6 @@ import {
 } from "./history.js";
 import { HoldSummary } from "./holds.js";
 import { Paged, Sign, UnplacedReason, useRecord } from "./parts.js";
-import { signOf } from "./servers.js";
 import { firstSorted } from "./table.js";
 
 const FEED_LINES = 25;

@@ -2,9 +2,8 @@
 import { join, number, span } from "../format.js";
 import { html } from "../html.js";
 import { currentOrigin } from "../live/api.js";
-import { alarms, diagnosis, roleIn, samples } from "../live/servers.js";
+import { alarms, diagnosis, roleIn, samples, signOf } from "../live/servers.js";
 import { may } from "../live/session.js";
-import { link } from "../route.js";
 import { Log } from "./log.js";
 import { Blank, Sign } from "./parts.js";
 import { Table } from "./table.js";
@@ -15,23 +14,6 @@ const SAMPLE_REACH_MS = 8000;
 const DATE = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
 const SYNC_NOTE =
   "A disk sync makes a write durable. A disk is idle if it had none in the last ten seconds.";
-
-export const signOf = ({ Severity }) =>
-  ({ critical: "down", warning: "closed" })[Severity] ?? "ready";
-
-export function ServersBadge() {
-  const sample = samples.at(-1);
-  if (!sample?.servers.length) return null;
-  const text = sample.leader ? `${sample.leader} leads` : "no leader known";
-  return html`
-    <a class="badge" href=${link("servers")} aria-label=${text}>
-      <span class="roles">
-        ${sample.servers.map(({ name }) => html`<i class=${roleIn(sample, name)} />`)}
-      </span>
-      <span class="cut optional">${text}</span>
-    </a>
-  `;
-}
 
 export function ServersView() {
   const servers = samples.findLast((one) => one.servers.length)?.servers;
