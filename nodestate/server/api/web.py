@@ -58,7 +58,7 @@ _PREFLIGHT_HEADERS: Final = (
 )
 _EXPOSED_HEADERS: Final = (
     b"Access-Control-Expose-Headers: "
-    b"X-Nodestate-Outcome, X-Nomad-Index, X-Nomad-NextToken\r\n"
+    b"X-Nodestate-Outcome, X-Nomad-Index, X-Nomad-LastContact, X-Nomad-NextToken\r\n"
     b"Vary: Origin\r\n"
 )
 # A content security policy has no syntax for IPv6 addresses, and 0.0.0.0 names no server.

@@ -10,13 +10,16 @@ import { html, render, useErrorBoundary } from "./html.js";
 import { lazy, loadViews } from "./lazy.js";
 import { onRedraw, redraw } from "./live/redraw.js";
 import {
+  confirmedAt,
   diagnosis,
   isCutOff,
   isLeaderless,
+  isOverdue,
   mayBeOld,
   pause,
   roleIn,
   samples,
+  startProbing,
   startSampling,
 } from "./live/servers.js";
 import { may, session, startSession } from "./live/session.js";
@@ -116,10 +119,12 @@ function ServersBadge() {
 
 function Notice() {
   if (isCutOff() && session.phase === "loading") return null; // `Loading` says why
-  if (isCutOff()) {
-    const cause = session.problem || "no server answers";
-    const text = `Not updated since ${clock(session.lostAt)}: ${cause}. The page keeps trying.`;
-    return html`<p class="notice grave">${text}</p>`;
+  const notUpdated = (since, cause) => html`
+    <p class="notice grave">Not updated since ${clock(since)}: ${cause}. The page keeps trying.</p>
+  `;
+  if (isCutOff()) return notUpdated(session.lostAt, session.problem || "no server answers");
+  if (isOverdue() && !isLeaderless()) {
+    return notUpdated(confirmedAt, "the server does not answer, or lags behind its leader");
   }
   const lacksJobs =
     session.phase === "live" && route.section === "clients" && !may.readJobs();
@@ -159,12 +164,12 @@ takeInvitation();
 startTheme();
 startRouting();
 startSession();
+startProbing();
 startSampling(() => route.section === "servers");
 addEventListener("keydown", onShortcut);
-addEventListener("keydown", loadViews, { once: true });
-addEventListener("pointerdown", loadViews, { once: true });
 onRedraw(() => {
   document.title = `${SECTIONS.get(route.section)?.title ?? "Not found"} · nodestate`;
   render(html`<${App} key=${session.number} />`, document.getElementById("page"));
 });
 redraw();
+loadViews();

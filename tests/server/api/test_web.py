@@ -189,6 +189,15 @@ async def test_a_browsers_write_needs_a_known_origin_and_the_uis_header(api, hea
     assert "access-control-allow-origin" not in read.headers
 
 
+async def test_the_page_of_another_server_learns_the_age_of_the_state(api):
+    add_server(api)
+
+    answer = await api.get("/v1/status/leader?stale", {"Origin": OTHER, **FROM_PAGE})
+
+    assert answer.headers["x-nomad-lastcontact"] == "0"
+    assert "X-Nomad-LastContact" in answer.headers["access-control-expose-headers"]
+
+
 async def test_nomads_ui_behind_the_same_proxy_may_write(api):
     headers = {**BELOW_UI, "Accept": "*/*", "Content-Type": "text/plain;charset=UTF-8"}
     body = {"Text": "web", "Context": "all"}

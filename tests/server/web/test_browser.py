@@ -662,14 +662,6 @@ def test_a_view_that_fails_to_load_offers_a_reload(server, page):
     expect(headline(page)).to_have_text("Variables")
 
 
-def test_the_job_view_is_prefetched_at_the_first_key_press(server, page):
-    page.goto(server.url)
-    expect(headline(page)).to_contain_text("No machine has joined yet")
-
-    with page.expect_response("**/views/job.js"):
-        page.keyboard.press("Shift")
-
-
 def test_a_write_whose_answer_is_lost_is_done_once(server, page):
     node = server.add_node(Name="web1")
     server.set_status(node.id, "down")

@@ -26,7 +26,7 @@ from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.server.api import request
-from nodestate.server.api.call import HttpBackend, HttpCall
+from nodestate.server.api.call import HttpBackend, HttpCall, contact_lines
 from nodestate.server.api.endpoints.agent_proxy.handlers import (
     SHOWN_MAX,
     stream_agent_log,
@@ -51,6 +51,7 @@ from nodestate.server.api.route import (
     unsupported,
 )
 from nodestate.server.api.shapes import encode
+from nodestate.server.api.web import PAGE_HEADER
 from nodestate.server.calls.caller import ask_leader
 from nodestate.server.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.server.calls.problems import too_many
@@ -80,7 +81,10 @@ async def read_leader(call: HttpCall) -> Reply:
     options = call.read_options()
     if not options.is_stale:
         await call.wait_for_leader()
-    return call.json(call.backend.leader_address())
+    # Nomad sends no such headers here. The web page learns from them how old its data may be.
+    is_for_page = PAGE_HEADER in call.request.headers
+    contact = contact_lines(call.backend, options) if is_for_page else b""
+    return call.json(call.backend.leader_address(), headers=contact)
 
 
 async def list_peers(call: HttpCall) -> Reply:

@@ -6,7 +6,9 @@ import { tabStorage } from "../storage.js";
 const ANSWER_MS_MAX = 20_000;
 /** Longer than a server waits for a node's agent: a slow agent is no reason to fail over. */
 const AGENT_MS_MAX = 130_000;
-const PROBE_MS_MAX = 3000;
+const PROBE_MS_MAX = 2000;
+/** A server whose state is older than this lags, or is cut off. */
+const STATE_AGE_MS_MAX = 2000;
 const WRITE_MS_MAX = 15_000;
 const WRITE_RETRY_MS = 400;
 const PAGE_RECORDS = 1000;
@@ -53,23 +55,29 @@ function moveTo(position) {
   left.abort();
 }
 
-/** Whether a server knows a leader. Throws if the server does not say. */
-export async function knowsLeader(origin) {
+/**
+ * Ask a server whether it knows a leader, and how old its state is. One that can hear but not
+ * send may know a leader, and get no entries. Throws if the server does not say.
+ */
+export async function probe(origin) {
   const response = await fetch(`${origin}/v1/status/leader?stale`, {
     cache: "no-store",
     headers: FROM_PAGE,
     signal: AbortSignal.timeout(PROBE_MS_MAX),
   });
-  return response.ok && Boolean(await response.json());
+  if (!response.ok) throw new ApiError(response.status, "The server does not say.");
+  const hasLeader = Boolean(await response.json());
+  const ageMs = Number(response.headers.get("X-Nomad-LastContact"));
+  return { hasLeader, ageMs, isCurrent: hasLeader && ageMs <= STATE_AGE_MS_MAX };
 }
 
-/** Move to the first other server that says it has a leader; stay if none does. */
-export function seekLeader() {
+/** Move to the first other server that says it is current; stay if none does. */
+export function seekCurrentServer() {
   const asked = server;
   origins.forEach(async (origin, position) => {
     if (position === asked.position) return;
-    const hasLeader = await knowsLeader(origin).catch(() => false);
-    if (hasLeader && asked === server) moveTo(position);
+    const answer = await probe(origin).catch(() => null);
+    if (answer?.isCurrent && asked === server) moveTo(position);
   });
 }
 

@@ -1,9 +1,9 @@
-// Samples the servers. This also notices a server that is frozen or cut off from its peers,
-// whose event stream would stay open and silent.
+// Samples the servers. Also probes the one that is asked: if it is frozen or cut off from its
+// peers, its event stream stays open and silent.
 //
 // Who leads and who is away is taken from the diagnosis alone, so that no two parts of the
 // page disagree. The metrics add the figures.
-import { currentOrigin, knowsLeader, read, seekLeader, sleep } from "./api.js";
+import { currentOrigin, probe, read, seekCurrentServer, sleep } from "./api.js";
 import { redrawSoon } from "./redraw.js";
 import { session } from "./session.js";
 
@@ -13,20 +13,30 @@ const SAMPLE_MS = 1000;
 const IDLE_SAMPLE_MS = 5000;
 const ANSWER_MS_MAX = 5000;
 const SAMPLES_MAX = 300;
-/** After so many samples without a leader, look for a server that has one. */
-const LEADERLESS_SAMPLES = 2;
+const PROBE_MS = 1000;
+/** After so many probes in a row that the server fails, look for another server. */
+const FAILED_PROBES_MAX = 2;
+/** What no server has confirmed for this long is not shown as live. */
+const OVERDUE_MS = 3500;
+const OVERDUE_CHECK_MS = 250;
 /** A failover that takes less than this is not worth a warning. */
 const LOST_NOTICE_MS = 2000;
 
 /** Oldest first. `servers` is empty if the asked server did not answer. */
 export const samples = [];
 let hasLeader = true;
+/** The latest time at which the page's copy is known to have been the cluster's state. */
+export let confirmedAt = Date.now();
+/** A hidden tab does not probe, so its server gets time to answer when the tab returns. */
+let shownAt = Date.now();
 
 export const isLeaderless = () => !hasLeader;
 export const isCutOff = () =>
   session.lostAt > 0 && Date.now() - session.lostAt > LOST_NOTICE_MS;
+export const isOverdue = () =>
+  session.phase === "live" && Date.now() - Math.max(confirmedAt, shownAt) > OVERDUE_MS;
 /** Whether the cluster may have changed without the page hearing of it. */
-export const mayBeOld = () => isLeaderless() || isCutOff();
+export const mayBeOld = () => isLeaderless() || isCutOff() || isOverdue();
 /** What `nodestate doctor` shows: the rules are the server's. */
 export let diagnosis = { Findings: [] };
 export const alarms = () =>
@@ -40,19 +50,36 @@ addEventListener("signout", () => {
   diagnosis = { Findings: [] };
 });
 
+export async function startProbing() {
+  document.addEventListener("visibilitychange", () => (shownAt = Date.now()));
+  let wasOld = false;
+  setInterval(() => {
+    if (wasOld !== mayBeOld()) redrawSoon();
+    wasOld = mayBeOld();
+  }, OVERDUE_CHECK_MS);
+  for (let failures = 0; ; await sleep(PROBE_MS)) {
+    if (document.hidden) continue;
+    const origin = currentOrigin();
+    const askedAt = Date.now();
+    const answer = await probe(origin).catch(() => null);
+    if (origin !== currentOrigin()) continue;
+    if (answer) hasLeader = answer.hasLeader;
+    if (answer?.hasLeader && !session.lostAt) {
+      confirmedAt = Math.max(confirmedAt, askedAt - answer.ageMs);
+    }
+    failures = answer?.isCurrent ? 0 : failures + 1;
+    if (failures >= FAILED_PROBES_MAX) seekCurrentServer();
+  }
+}
+
 export async function startSampling(isWatched) {
-  // A server that is cut off gives its old fleet at once, but a sample may take seconds.
-  hasLeader = await knowsLeader(currentOrigin()).catch(() => true);
-  redrawSoon();
   for (; ; await sleep(SAMPLE_MS)) {
     const last = samples.at(-1);
-    const isIdle = last?.leader && !isWatched() && !session.lostAt;
+    const isIdle = last?.leader && !isWatched() && !session.lostAt && !mayBeOld();
     if (document.hidden || (isIdle && Date.now() - last.at < IDLE_SAMPLE_MS)) continue;
     const servers = await readServers().catch(() => []);
     samples.push(toSample(servers));
     if (samples.length > SAMPLES_MAX) samples.shift();
-    const recent = samples.slice(-LEADERLESS_SAMPLES);
-    if (!hasLeader && !recent.some((one) => one.leader)) seekLeader();
     redrawSoon();
   }
 }
@@ -67,7 +94,6 @@ async function readServers() {
   ]);
   if (session.number !== number) return []; // asked with the token before
   diagnosis = found;
-  hasLeader = Boolean(found.Leader);
   return members.map(toServer);
 }
 

@@ -243,7 +243,7 @@ async function load(signal) {
   const head = await request(
     "/v1/event/stream",
     { ...ALL, stale: "", topic: topics() },
-    { method: "HEAD" },
+    { method: "HEAD", signal: left },
   );
   const [nodes, allocations, jobs, deployments, failures] = await Promise.all([
     readNodes(store.NODE_FIELDS, (query) => readAllowed("/v1/nodes", query)),
