@@ -168,6 +168,7 @@ def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
     click(page, "button", "1 ready")
     click(page, "checkbox", "Select all 4")
     click(page, "button", "Open 3…")
+    expect(page.get_by_role("button", name="Open 3 nodes")).to_be_enabled()
     enter(page, "done")
     expect(headline(page)).to_have_text("All 4 nodes are ready")
 

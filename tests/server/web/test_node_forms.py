@@ -18,6 +18,7 @@ from tests.server.web.driving import (
     details,
     job,
     main,
+    visit,
 )
 from tests.waiting import until
 
@@ -134,7 +135,8 @@ def test_nodes_are_opened_although_their_drains_ended_under_the_form(server, pag
     nodes.drain(node_id(0), NO_DEADLINE)
     page.goto(f"{server.url}/ui/clients?as=list")
     click(page, "checkbox", "Select all 1")
-    click(page, "button", "Open 1…")
+    click(page, "button", "Stop 1 drain…")
+    expect(submit_button(page)).to_be_enabled()
 
     nodes.drain(node_id(0), None)
     expect(main(page).locator("tbody .state")).to_have_text("ineligible")
@@ -289,6 +291,7 @@ def test_opening_several_nodes_asks_again_if_one_was_closed_anew(server, page):
     page.goto(f"{server.url}/ui/clients?as=list")
     click(page, "checkbox", "Select all 2")
     click(page, "button", "Open 2…")
+    expect(submit_button(page)).to_be_enabled()
 
     nodes.set_eligibility(closed[0].id, "eligible")
     expect(submit_button(page)).to_have_text("Open 1 node")
@@ -333,3 +336,134 @@ def test_a_drain_that_fails_before_the_page_is_redrawn_needs_no_new_consent(
     expect(page.get_by_role("button", name="1 draining")).to_be_visible()
 
     expect(submit_button(page)).to_be_enabled()
+
+
+def cancel_a_purge_under_way(server, page):
+    """Return the purge's request, which has been held back, and the list of all such requests."""
+    node = server.add_node(Name="web1", External=True)
+    held = []
+    page.route("**/purge?cas=*", lambda route: held.append(route))  # noqa: PLW0108  Playwright marks the handler
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+    click(page, "button", "Purge…")
+    with page.expect_request("**/purge?cas=*"):
+        click(page, "button", "Purge web1")
+    click(page, "button", "Cancel")
+    expect(page.get_by_role("status")).to_contain_text("may still be carried out")
+    return held[0], held
+
+
+@pytest.mark.parametrize(
+    ("status", "words"), [(503, "Nothing was changed"), (504, "No answer came")]
+)
+def test_a_cancelled_form_does_not_try_again(server, page, status, words):
+    request, requests = cancel_a_purge_under_way(server, page)
+
+    request.fulfill(status=status)
+
+    expect(page.get_by_role("status")).to_contain_text(f"Purge web1: {words}")
+    assert len(requests) == 1
+    assert_accessible(page)
+    click(page, "button", "Close…")
+    click(page, "button", "Close web1")
+    expect(page.get_by_role("status")).to_contain_text("web1 is ineligible.")
+
+
+def test_a_cancelled_form_tells_that_its_request_was_carried_out(server, page):
+    request, _ = cancel_a_purge_under_way(server, page)
+
+    request.continue_()
+
+    told = page.get_by_role("status")
+    expect(told).to_contain_text("Too late to cancel. web1 is purged.")
+    click(page, "button", "Dismiss")
+    expect(told).to_be_empty()
+
+
+def test_a_form_that_is_cancelled_between_its_writes_sends_no_further_one(server, page):
+    server.client.agents.register_batch(make_fleet([0]))
+    held = []
+    page.route("**/eligibility?cas=*", lambda route: held.append(route))  # noqa: PLW0108  Playwright marks the handler
+    page.goto(f"{server.url}/ui/clients?as=list")
+    click(page, "checkbox", "Select all 1")
+    click(page, "button", "Drain 1…")
+    with page.expect_request("**/eligibility?cas=*"):
+        click(page, "button", "Drain 1 node")
+    click(page, "button", "Cancel")
+    expect(page.get_by_role("status")).to_contain_text("may still be carried out")
+
+    held[0].continue_()
+
+    told = "1 of 1 ineligible, 0 of 1 began to drain"
+    expect(page.get_by_role("status")).to_contain_text(told)
+    assert not server.client.nodes.read(node_id(0)).last_drain
+
+
+@pytest.mark.parametrize("has_work", [True, False], ids=["draining", "drained"])
+def test_of_several_nodes_one_that_was_closed_before_its_drain_stays_closed(
+    server, page, has_work
+):
+    nodes = server.client.nodes
+    server.client.agents.register_batch(make_fleet(range(2)))
+    if has_work:
+        server.client.jobs.register(
+            job(count=2, Constraints=[{"Operand": "distinct_hosts"}])
+        )
+        until(lambda: len(server.client.allocations.list()) == 2)
+    nodes.set_eligibility(node_id(0), "ineligible", reason="bad DIMM")
+    page.goto(f"{server.url}/ui/clients?as=list")
+    expect(page.locator("tbody .state")).to_have_text(["ineligible", "ready"])
+    click(page, "checkbox", "Select all 2")
+    click(page, "button", "Drain 2…")
+    click(page, "button", "Drain 2 nodes")
+    expect(page.get_by_role("status")).to_have_text("2 nodes began to drain.")
+    until(lambda: [one.drain for one in nodes.list()] == [has_work] * 2)
+    page.reload()
+
+    click(page, "checkbox", "Select all 2")
+    click(page, "button", "Stop 2 drains…" if has_work else "Open 2…")
+    expect(form(page)).to_contain_text("It was closed before the drain: bad DIMM.")
+    assert_accessible(page)
+    click(page, "button", "Stop 2 drains, open 1 node" if has_work else "Open 1 node")
+
+    told = "1 node is eligible, 1 node stays ineligible."
+    expect(page.get_by_role("status")).to_have_text(told)
+    expect(page.locator("tbody .state")).to_have_text(["ineligible", "ready"])
+
+
+def test_a_node_that_was_closed_before_its_drain_is_opened_on_request(server, page):
+    nodes, node = server.client.nodes, server.add_node(Name="web1")
+    nodes.set_eligibility(node.id, "ineligible", reason="bad DIMM")
+    nodes.drain(node.id, NO_DEADLINE)
+    until(lambda: not nodes.read(node.id).drain)
+    page.goto(f"{server.url}/ui/clients?as=list")
+    click(page, "checkbox", "Select all 1")
+    click(page, "button", "Open 1…")
+    expect(form(page)).to_contain_text("All of them stay closed")
+
+    click(page, "checkbox", "Open web1 too")
+    submit_button(page).click()
+
+    expect(page.get_by_role("status")).to_have_text("1 node is eligible.")
+
+
+@pytest.mark.parametrize(
+    ("count", "warning"), [(1, "1 will stop"), (3, "1 will stop, 2 will wait")]
+)
+def test_the_button_of_a_drain_says_that_work_without_room_stops(
+    server, page, count, warning
+):
+    (drained,) = server.run_agents(1, speed=100).node_ids
+    server.client.jobs.register(job(count=count))
+    until(lambda: server.client.jobs.read("web").stable)
+    page.goto(f"{server.url}/ui/clients/{drained}")
+
+    click(page, "button", "Drain…")
+    expect(submit_button(page)).to_have_text(f"Drain anyway, {warning}")
+    if count == 1:
+        click(page, "checkbox", "Start replacements first")
+        expect(submit_button(page)).to_have_text("Drain anyway, 1 will wait")
+
+    visit(page, "/ui/clients?as=list")
+    click(page, "checkbox", "Select all 1")
+    click(page, "button", "Drain 1…")
+    expect(submit_button(page)).to_have_text(f"Drain 1 node anyway, {warning}")

@@ -17,6 +17,7 @@ const JSON_TYPE = { "Content-Type": "application/json" };
 const FROM_PAGE = { "X-Nodestate-Page": "1" };
 const TOKEN_KEY = "nodestate.token";
 const OUTCOME_UNKNOWN = "No answer came. Check whether it was done before you try again.";
+const CANCELLED = "Nothing was changed, because a form was cancelled.";
 
 /** The query of a read that a form decides by, or that must show a write just made. */
 export const CURRENT = { stale: null, consistent: "" };
@@ -162,6 +163,22 @@ export async function readList(path, query, convert = (raw) => raw) {
   return records;
 }
 
+/** `writes` is aborted for as long as `count` cancelled forms have not ended. */
+const cancelling = { count: 0, writes: new AbortController() };
+
+/**
+ * Let no write send anything more: those that have begun, and those that begin before `ended`
+ * settles, as after a read of the cancelled form. Requests that are under way are not aborted:
+ * that would not undo them, and their answers tell what came of them.
+ */
+export async function cancelWrites(ended) {
+  cancelling.count++;
+  cancelling.writes.abort();
+  // Only a request to an agent takes longer, and no write follows one.
+  await Promise.race([ended, sleep(ANSWER_MS_MAX)]).catch(() => {});
+  if (--cancelling.count === 0) cancelling.writes = new AbortController();
+}
+
 /**
  * Write at most once: the idempotency key makes it safe to retry through an election.
  * Returns the answer, or null if it has no body.
@@ -175,8 +192,9 @@ export async function write(path, body, { method = "PUT", query, reason } = {}) 
     ...(reason && { "X-Nodestate-Reason": encodeURIComponent(reason.toWellFormed()) }),
   };
   const deadline = Date.now() + WRITE_MS_MAX;
+  const { signal: cancelled } = cancelling.writes;
   let mayBeApplied = false;
-  do {
+  while (!cancelled.aborted && Date.now() < deadline) {
     try {
       const response = await request(path, query, {
         method,
@@ -194,10 +212,10 @@ export async function write(path, body, { method = "PUT", query, reason } = {}) 
       mayBeApplied ||= error.status !== 503;
     }
     await sleep(WRITE_RETRY_MS);
-  } while (Date.now() < deadline);
-  throw mayBeApplied
-    ? new ApiError(504, OUTCOME_UNKNOWN)
-    : new ApiError(503, "The servers take no writes at the moment. Nothing was changed.");
+  }
+  if (mayBeApplied) throw new ApiError(504, OUTCOME_UNKNOWN);
+  if (cancelled.aborted) throw new Error(CANCELLED);
+  throw new ApiError(503, "The servers take no writes at the moment. Nothing was changed.");
 }
 
 /** Have a node's agent do something. Agents know no idempotency keys: never retried. */

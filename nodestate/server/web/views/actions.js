@@ -1,7 +1,7 @@
 // Everything that changes the cluster goes through a form that first says what it does.
 import { when } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../html.js";
-import { write } from "../live/api.js";
+import { cancelWrites, write } from "../live/api.js";
 import { redraw } from "../live/redraw.js";
 import { Checkbox } from "./parts.js";
 
@@ -9,15 +9,16 @@ export const REASON_CHARACTERS_MAX = 512;
 const WRITE_TRIES_MAX = 5;
 const TOAST_MS = 6000;
 const CHANGED_MEANWHILE = "The node had just changed, so nothing was done to it.";
+const UNDER_WAY = "Nothing more is sent, but a request is under way, and may still be carried out.";
 
 let toast = null;
 let toastTimer = 0;
 
-/** Show `{text, undo}` for a while, or with null nothing. */
+/** Show `{text, undo}` for a while, one that `stays` until it is dismissed, or with null nothing. */
 export function showToast(next) {
   toast = next;
   clearTimeout(toastTimer);
-  if (next) toastTimer = setTimeout(showToast, TOAST_MS, null);
+  if (next && !next.stays) toastTimer = setTimeout(showToast, TOAST_MS, null);
   redraw();
 }
 
@@ -33,11 +34,13 @@ export function Toast() {
     toast.undo().catch((error) => showToast({ text: explain(error) }));
     showToast(null);
   }
-  const button =
-    toast?.undo && html`<button aria-keyshortcuts="u" onClick=${undo}>Undo</button>`;
+  const buttons = [
+    toast?.undo && html`<button aria-keyshortcuts="u" onClick=${undo}>Undo</button>`,
+    toast?.stays && html`<button onClick=${() => showToast(null)}>Dismiss</button>`,
+  ];
   return html`
     <div role="status">
-      ${toast && html`<p class="toast">${toast.text}${button}</p>`}
+      ${toast && html`<p class="toast">${toast.text}${buttons}</p>`}
     </div>
   `;
 }
@@ -125,10 +128,14 @@ export function Actions({ actions, children, ...props }) {
  * of `choices`, a text of the form's fields, or in a form without it, an answer after a null.
  *
  * An `obstacle` says why the action is not possible now, and the form cannot be submitted.
+ *
+ * After Cancel, `write` sends nothing more, so `run` need not know of it.
  */
 export function ActionForm(props) {
   const { submit, consent, choices, reasonHint, run, done, undo, onClose, children } = props;
   const form = useRef();
+  /** `{ended, isCancelled}` while `run` runs. */
+  const running = useRef(null);
   const [isBusy, setBusy] = useState(false);
   const [problem, setProblem] = useState("");
   // While it is busy, the form's own writes change the state.
@@ -157,15 +164,34 @@ export function ActionForm(props) {
     setTicked(null);
     setBusy(true);
     setProblem("");
+    const reason = form.current.elements.reason?.value.trim();
+    const own = (running.current = { ended: (async () => run(reason))() });
     try {
-      await run(form.current.elements.reason?.value.trim());
-      onClose();
-      if (done) showToast({ text: done, undo });
+      await own.ended;
+      // After Cancel, `onClose` would close the next form that was opened.
+      if (form.current || !own.isCancelled) onClose();
+      if (own.isCancelled) tellCancelled(`Too late to cancel. ${done || "It is done."}`, undo);
+      else if (done) showToast({ text: done, undo });
     } catch (error) {
       setProblem(explain(error));
       setBusy(false);
-      if (!form.current) showToast({ text: explain(error) });
+      if (own.isCancelled) tellCancelled(explain(error));
+      else if (!form.current) showToast({ text: explain(error) });
     }
+    running.current = null;
+  }
+
+  function tellCancelled(text, undo) {
+    showToast({ text: `${submit}: ${text}`, undo, stays: true });
+  }
+
+  function cancel() {
+    if (running.current) {
+      running.current.isCancelled = true;
+      cancelWrites(running.current.ended);
+      tellCancelled(UNDER_WAY);
+    }
+    onClose();
   }
 
   const reasonField = html`
@@ -202,7 +228,7 @@ export function ActionForm(props) {
           type="button"
           name="cancel"
           aria-keyshortcuts="Escape"
-          onClick=${onClose}
+          onClick=${cancel}
         >
           Cancel
         </button>

@@ -6,6 +6,7 @@ import { CURRENT } from "../live/api.js";
 import { fleet, liveCountOn } from "../live/fleet.js";
 import { timeParameter } from "../live/past.js";
 import { ActionForm, REASON_CHARACTERS_MAX, useNodeChange } from "./actions.js";
+import { askServers, usePolled } from "./asking.js";
 import { Checkbox, Choice, Paged, Squares, useRecord, useTicks } from "./parts.js";
 
 const DEADLINES_NS = {
@@ -56,6 +57,10 @@ const PROGRESS_REREAD_MS = 3000;
 const REASONS_MAX = 3;
 const GAPS_AT_FIRST = 5;
 const BEFORE_DRAIN = "(for a drain)";
+const CLOSED_NODES = {
+  filter: 'SchedulingEligibility == "ineligible"',
+  fields: "Events,DrainStrategy,LastDrain",
+};
 const FLAG = / \(-[a-z-]+\)/;
 
 export function DrainProgress({ node }) {
@@ -138,7 +143,18 @@ export function drainConsent(answer, preview) {
   return JSON.stringify([counts, preview?.NoRoom > 0, [...gaps].sort()]);
 }
 
-/** Returns how many allocations a drain would leave waiting, its preview, and its `consent`. */
+/**
+ * "1 will stop, 2 will wait": for a button, what becomes of the work that has nowhere to go.
+ * `groups` are those of one node's plan, which also has the work that waits for other reasons.
+ */
+export function drainWarning(preview, groups = []) {
+  const isStopped = (one) => one.Fate === "no_room" && one.Leaves === "soon";
+  const stopping = preview?.Allocations.filter(isStopped).length ?? 0;
+  const waiting = Math.max(sum(groups, stuckIn), (preview?.NoRoom ?? 0) - stopping);
+  return join([stopping && `${stopping} will stop`, waiting && `${waiting} will wait`]);
+}
+
+/** Returns the `drainWarning` of a drain, its preview, and its `consent`. */
 export function usePreview(node, spec) {
   const asked = { deadline: spec?.Deadline, ignore_system_jobs: spec?.IgnoreSystemJobs };
   const answer = useRecord(
@@ -147,18 +163,18 @@ export function usePreview(node, spec) {
     usePreviewVersion([node]),
   );
   const { record: plan, error } = answer;
-  const stuck = Math.max(sum(plan?.Groups ?? [], stuckIn), plan?.Preview?.NoRoom ?? 0);
+  const warning = drainWarning(plan?.Preview, plan?.Groups);
   const preview = html`<${Plan} plan=${plan} error=${error} />`;
-  return [stuck, preview, drainConsent(answer, plan?.Preview)];
+  return [warning, preview, drainConsent(answer, plan?.Preview)];
 }
 
 export function DrainForm({ node, onClose }) {
   const change = useNodeChange([node]);
   const [spec, fields] = useDrainSpec();
-  const [stuck, preview, consent] = usePreview(node, spec);
+  const [warning, preview, consent] = usePreview(node, spec);
   return html`
     <${ActionForm}
-      submit=${stuck ? `Drain anyway, ${stuck} will wait` : `Drain ${node.name}`}
+      submit=${warning ? `Drain anyway, ${warning}` : `Drain ${node.name}`}
       consent=${consent && `${node.status} ${consent}`}
       obstacle=${node.isDraining && "It is draining already."}
       reasonHint="kernel upgrade"
@@ -177,8 +193,17 @@ export function reasonBeforeDrain(reason) {
   return join([kept.toWellFormed(), BEFORE_DRAIN], " ");
 }
 
-const closingReason = (record) =>
-  record.Events?.findLast((one) => /ineligible|strategy set/.test(one.Message))?.Details?.reason;
+const lastClosing = (record) =>
+  record.Events?.findLast((one) => /ineligible|strategy set/.test(one.Message));
+const closingReason = (record) => lastClosing(record)?.Details?.reason;
+
+/** The path of the node's record just before the drain that keeps it closed; else false. */
+function pathBeforeDrain(record) {
+  const isDrained = /strategy set/.test(lastClosing(record)?.Message);
+  const drain = record.DrainStrategy ?? (isDrained ? record.LastDrain : null);
+  const startedAt = Date.parse(drain?.StartedAt);
+  return startedAt > 0 && `/v1/node/${record.ID}?at=${timeParameter(startedAt - 1)}`;
+}
 
 /** Whether the node was open, or closed only for its drain; `before` is its record of then. */
 function wasOpen(before) {
@@ -194,11 +219,34 @@ function pastWords(before, error) {
   return `${join(["It was closed before the drain", closingReason(before)], ": ")}.`;
 }
 
+/**
+ * Of closed `nodes`, returns those that are not known to have been open before their drain: a map
+ * from the id to words that say so. It is null until that is read for these nodes and `version`.
+ */
+export function useClosedBeforeDrain(nodes, version) {
+  const asked = [version, ...nodes.map((node) => node.id)].join();
+  async function load(signal) {
+    const query = { ...CLOSED_NODES, ...CURRENT };
+    const records = await askServers(signal, "/v1/nodes", query).catch(() => []);
+    const paths = new Map(records.map((one) => [one.ID, pathBeforeDrain(one)]));
+    const words = new Map();
+    async function readBefore({ id }) {
+      if (!paths.has(id)) return words.set(id, "Why it is closed could not be read.");
+      if (!paths.get(id)) return;
+      const before = await askServers(signal, paths.get(id)).catch(() => null);
+      if (!wasOpen(before)) words.set(id, pastWords(before, !before));
+    }
+    await Promise.all(nodes.map(readBefore));
+    return { asked, words };
+  }
+  const { value } = usePolled(load, asked, Infinity);
+  return value?.asked === asked ? value.words : null;
+}
+
 /** The node opens by default only if it is known to have been open before the drain. */
 export function StopDrainForm({ node, record, onClose }) {
   const change = useNodeChange([node]);
-  const startedAt = Date.parse(record?.DrainStrategy?.StartedAt);
-  const path = startedAt > 0 && `/v1/node/${node.id}?at=${timeParameter(startedAt - 1)}`;
+  const path = record?.DrainStrategy && pathBeforeDrain(record);
   const { record: before, error } = useRecord(path, {}, 0);
   const [choice, setChoice] = useState(null);
   const isHeld = node.holds.length > 0;

@@ -120,7 +120,7 @@ export function HoldForm({ node, onClose }) {
   const [endAt, setEndAt] = useState(0);
   const [drains, setDrains] = useState(false);
   const [spec, drainFields] = useDrainSpec();
-  const [stuck, preview, drainConsent] = usePreview(node, drains ? spec : null);
+  const [warning, preview, drainConsent] = usePreview(node, drains ? spec : null);
   function hold(reason) {
     const until =
       end === "a time" ? endAt : HOURS[end] && Date.now() + HOURS[end] * 3600_000;
@@ -133,7 +133,7 @@ export function HoldForm({ node, onClose }) {
   const submit = replaced ? `Replace the hold of ${owner}` : `Hold ${node.name}`;
   return html`
     <${ActionForm}
-      submit=${stuck ? `Hold anyway, ${stuck} will wait` : submit}
+      submit=${warning ? `Hold anyway, ${warning}` : submit}
       consent=${drains ? drainConsent && effect + drainConsent : effect}
       choices=${JSON.stringify([owner, drains, spec])}
       reasonHint="packet loss, ticket 4127"

@@ -1,5 +1,14 @@
 // The fleet as a table, in which several nodes are selected and changed together.
-import { byName, capitalize, join, number, percent, plural, stateName } from "../format.js";
+import {
+  byName,
+  capitalize,
+  join,
+  number,
+  percent,
+  plural,
+  some,
+  stateName,
+} from "../format.js";
 import { html, useRef, useState } from "../html.js";
 import { CURRENT } from "../live/api.js";
 import {
@@ -15,17 +24,20 @@ import { nodeLink } from "../route.js";
 import { ActionForm, Actions, useNodeChange } from "./actions.js";
 import {
   drainConsent,
+  drainWarning,
   Gaps,
   previewWords,
   reasonBeforeDrain,
   Room,
+  useClosedBeforeDrain,
   useDrainSpec,
   usePreviewVersion,
 } from "./drain.js";
-import { Ailments, Sign, timeIn, useRecord } from "./parts.js";
+import { Ailments, Checkbox, Paged, Sign, timeIn, useRecord } from "./parts.js";
 import { nameColumn, Table } from "./table.js";
 
 const WRITES_AT_ONCE = 3;
+const CLOSINGS_AT_FIRST = 5;
 const OPEN_STATES = ["avoided", "starting", "ready"];
 const STATES = ["down", "draining", "closed", ...OPEN_STATES];
 const isIn =
@@ -155,9 +167,13 @@ export const State = ({ of }) => html`
 // can take the last selected node out of the list.
 function Selection({ nodes, ticked, hasKeys, onClear }) {
   const actions = ACTIONS.map((action) => {
-    const count = nodes.filter(action.fits).length;
+    const fit = nodes.filter(action.fits);
     const key = hasKeys ? action.key : undefined; // else they are for the node's panel
-    return count > 0 && { ...action, key, label: `${action.label} ${number(count)}` };
+    const label =
+      action.Form === OpenForm && fit.every((node) => node.isDraining)
+        ? `Stop ${plural(fit.length, "drain")}`
+        : `${action.label} ${number(fit.length)}`;
+    return fit.length > 0 && { ...action, key, label };
   });
   return html`
     <div class="selection" role="group" aria-label="Selected nodes">
@@ -182,7 +198,7 @@ function Selection({ nodes, ticked, hasKeys, onClear }) {
 function useBatch({ nodes, ticked }, Form) {
   const { fits } = ACTIONS.find((action) => action.Form === Form);
   // `stepsDone` counts for each node that was changed.
-  const progress = useRef({ stepsDone: new Map(), writing: null, halt: null }).current;
+  const progress = useRef({ stepsDone: new Map(), writing: null }).current;
   // Kept here, so that a write redraws the whole form, and not only the part that counts.
   const [written, setWritten] = useState(0);
   const begun = [...progress.stepsDone.keys()].filter((node) => ticked.has(node.id));
@@ -195,35 +211,36 @@ const namesOf = (nodes, separator) => nodes.map((node) => node.name).join(separa
 
 /**
  * Apply each of `steps`, `(change, node, reason)`, to all nodes before the next step. It stops
- * at the first failure or when it is cancelled; a second try goes on from there. `consent` and
- * `choices` are those of `ActionForm`, without the nodes.
+ * at the first failure, which a cancelled write is too; a second try goes on from there. `consent`
+ * and `choices` are those of `ActionForm`, without the nodes.
  */
 function ManyForm({ verb, done, batch, steps, consent, choices, children, ...props }) {
-  const { ticked, fields, reasonHint, toast, onClose, onDone } = props;
+  const { ticked, fields, submit, obstacle, reasonHint, toast, onClose, onDone } = props;
   const { targets, leftOut, progress, written, setWritten } = batch;
   const change = useNodeChange(targets);
   const stepsDoneOn = (node) => progress.stepsDone.get(node) ?? 0;
   async function run(reason) {
-    progress.halt = null;
+    // All are told: of the writes that run at once, any may have an unknown outcome.
+    const failures = [];
     progress.writing = targets;
     for (const [position, step] of steps.entries()) {
       const queue = targets.filter((node) => stepsDoneOn(node) === position);
       async function work() {
-        while (queue.length && !progress.halt) {
+        while (queue.length && !failures.length) {
           const node = queue.shift();
           try {
             await step(change, node, reason);
             progress.stepsDone.set(node, position + 1);
             setWritten((count) => count + 1);
           } catch (error) {
-            progress.halt ??= `${node.name}: ${error.message}`;
+            failures.push(`${node.name}: ${error.message}`);
           }
         }
       }
       await Promise.all(Array.from({ length: WRITES_AT_ONCE }, work));
     }
     progress.writing = null;
-    if (progress.halt) throw new Error(`${progress.halt} (${tally()})`);
+    if (failures.length) throw new Error(`${failures.join(" ")} (${tally()})`);
     onDone();
   }
   const tally = () =>
@@ -233,10 +250,6 @@ function ManyForm({ verb, done, batch, steps, consent, choices, children, ...pro
         return `${number(count)} of ${number(targets.length)} ${word}`;
       }),
     );
-  function close() {
-    progress.halt ??= "Cancelled";
-    onClose();
-  }
   const all = plural(targets.length, "node");
   // Changes are counted: a node that is back among the targets may be closed for a new reason.
   const ids = targets.map((node) => node.id).join();
@@ -245,14 +258,14 @@ function ManyForm({ verb, done, batch, steps, consent, choices, children, ...pro
   seen.ids = ids;
   return html`
     <${ActionForm}
-      submit="${verb} ${all}"
+      submit=${submit || `${verb} ${all}`}
       consent=${consent === null ? null : `${seen.changes} ${consent}`}
       choices=${JSON.stringify([[...ticked], choices, written])}
-      obstacle=${!targets.length && `None of the selected nodes is left to ${verb.toLowerCase()}.`}
+      obstacle=${targets.length ? obstacle : `None of the selected nodes is left to ${verb.toLowerCase()}.`}
       reasonHint=${reasonHint}
       run=${run}
       done=${toast ?? `${all} ${targets.length === 1 ? "is" : "are"} ${done.at(-1)}.`}
-      onClose=${close}
+      onClose=${onClose}
     >
       <div class="outcome" role="region" aria-label="What will happen" tabindex="0">
         <p class="names" tabindex="0">${namesOf(targets, "\n")}</p>
@@ -283,27 +296,59 @@ function CloseForm(props) {
   `;
 }
 
+/** As in one node's form, a node that was closed before its drain stays closed by default. */
 function OpenForm(props) {
   const batch = useBatch(props, OpenForm);
-  const draining = batch.targets.filter((node) => node.isDraining);
+  const { targets, progress } = batch;
+  const [opensAll, setOpensAll] = useState(false);
+  const draining = targets.filter((node) => node.isDraining);
   // A drain that begins needs a new consent. One that ends leaves the outcome as it was.
   const everDraining = useRef(new Set()).current;
   for (const node of draining) everDraining.add(node);
-  const open = (change, node, reason) =>
-    node.isDraining
-      ? change(node, "drain", { MarkEligible: true, Reason: reason })
-      : change(node, "eligibility", { Eligibility: "eligible", Reason: reason });
+  const words = useClosedBeforeDrain(targets, everDraining.size);
+  // A node that the form has opened is no longer among the closed ones that are read.
+  const isOpened = (node) => node.isOpen && progress.stepsDone.has(node);
+  const closedBefore = targets.filter((node) => words?.has(node.id) && !isOpened(node));
+  const staying = new Set(opensAll ? [] : closedBefore);
+  const openCount = targets.length - staying.size;
+  async function open(change, node, Reason) {
+    const opens = !staying.has(node);
+    if (node.isDraining) await change(node, "drain", { MarkEligible: opens, Reason });
+    else if (opens) await change(node, "eligibility", { Eligibility: "eligible", Reason });
+  }
+  function choose(isTicked) {
+    // A second try must not skip the nodes that the first one has left closed.
+    for (const node of closedBefore) progress.stepsDone.delete(node);
+    setOpensAll(isTicked);
+  }
+  const deeds = join([
+    draining.length && `stop ${plural(draining.length, "drain")}`,
+    openCount && `open ${plural(openCount, "node")}`,
+  ]);
+  const outcome = join([
+    openCount && `${plural(openCount, "node is", "nodes are")} eligible`,
+    staying.size && `${plural(staying.size, "node stays", "nodes stay")} ineligible`,
+  ]);
+  const closing = (node) => html`<p class="is-closed">${node.name}: ${words.get(node.id)}</p>`;
+  const label = `Open ${some(closedBefore.map((node) => node.name))} too`;
   return html`
     <${ManyForm}
       verb="Open"
-      done=${["eligible"]}
+      submit=${capitalize(deeds)}
+      done=${[staying.size ? "done" : "eligible"]}
+      toast="${outcome}."
       reasonHint="maintenance is over"
       batch=${batch}
       steps=${[open]}
-      consent=${everDraining.size}
+      consent=${words && `${everDraining.size} ${[...staying].map((node) => node.id)}`}
+      choices=${opensAll}
+      obstacle=${!deeds && "All of them stay closed, unless you tick the box."}
+      fields=${closedBefore.length > 0 && html`<${Checkbox} label=${label} checked=${opensAll} onChange=${choose} />`}
       ...${props}
     >
-      <p>Marks them eligible.${draining.length > 0 && ` Stops ${plural(draining.length, "drain")}.`} Held nodes are left out.</p>
+      <p>Marks them eligible${staying.size > 0 && ", except those below"}. Held nodes are left out.</p>
+      ${!words && html`<p class="dim">Asking whether they were open before a drain…</p>`}
+      <${Paged} items=${closedBefore} step=${CLOSINGS_AT_FIRST} row=${closing} />
     <//>
   `;
 }
@@ -321,6 +366,7 @@ function DrainForm(props) {
   const { record: preview, error } = answer;
   const leaving = preview?.Allocations.filter((one) => one.Fate !== "stays").length;
   const text = preview ? `${plural(leaving, "allocation")} must leave.` : previewWords(error);
+  const warning = drainWarning(preview);
   const drain = (change, node, reason) =>
     change(node, "drain", { DrainSpec: spec, Reason: reason });
   // All are closed first: else work would move to a node that is drained a moment later.
@@ -331,6 +377,7 @@ function DrainForm(props) {
   return html`
     <${ManyForm}
       verb="Drain"
+      submit=${warning && `Drain ${plural(targets.length, "node")} anyway, ${warning}`}
       done=${["ineligible", "began to drain"]}
       toast="${plural(targets.length, "node")} began to drain."
       reasonHint="kernel upgrade"
