@@ -18,6 +18,10 @@ export function address(segments, params = {}) {
 export const link = (section, id = "", changes = {}) =>
   address([section, id], { ...(section === route.section && route.params), ...changes });
 
+/** The fleet with only these filters: for a link that counts nodes of the whole fleet. */
+export const fleetLink = (filters) =>
+  address(["clients"], { as: route.params.as, by: route.params.by, ...filters });
+
 export const nodeLink = (id) => link("clients", id);
 export const jobLink = (key, tab, params) => address(["jobs", key, tab], params);
 /** The editor: of a new job, or of a version of the job with that key. */

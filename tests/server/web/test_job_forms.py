@@ -235,6 +235,16 @@ def test_dispatch_follows_a_job_that_changes_and_stops(server, page):
     assert_blocked(page, "web was stopped meanwhile.")
 
 
+def test_scale_says_that_a_count_is_a_whole_number(server, page):
+    server.client.jobs.register(job())
+    page.goto(f"{server.url}/ui/jobs/web")
+    click(page, "button", "Scale…")
+
+    page.get_by_label("Count").fill("1.5")
+
+    expect(form(page)).to_contain_text("A count is a whole number")
+
+
 def test_a_token_that_may_only_scale_does_so_without_a_plan(page):
     rules = (
         'namespace "default" { capabilities = ["list-jobs", "read-job", "scale-job"] }'

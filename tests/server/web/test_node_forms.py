@@ -2,6 +2,7 @@
 
 import signal
 import sys
+from contextlib import ExitStack
 
 import pytest
 from playwright.sync_api import expect
@@ -10,12 +11,14 @@ from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate.model.text import NANOSECONDS
 from nodestate.testing import running_cluster
 from nodestate.wire.nodes import DrainSpec
-from tests.agents.hosts import agent, script
+from tests.agents.hosts import agent, processes_in, script
 from tests.server.web.driving import (
+    PHONE,
     assert_accessible,
     click,
     condition,
     details,
+    headline,
     job,
     main,
     visit,
@@ -467,3 +470,78 @@ def test_the_button_of_a_drain_says_that_work_without_room_stops(
     click(page, "checkbox", "Select all 1")
     click(page, "button", "Drain 1…")
     expect(submit_button(page)).to_have_text(f"Drain 1 node anyway, {warning}")
+
+
+def test_on_a_phone_the_timeline_leaves_the_buttons_of_ticked_nodes_free(server, page):
+    server.client.agents.register_batch(make_fleet(range(30)))
+    page.set_viewport_size(PHONE)
+    page.goto(f"{server.url}/ui/clients?as=list")
+    expect(page.get_by_role("slider")).to_be_visible()
+    is_on_top = """(button) => {
+      const { x, y, width, height } = button.getBoundingClientRect();
+      return button.contains(document.elementFromPoint(x + width / 2, y + height / 2));
+    }"""
+
+    click(page, "checkbox", "Select all 30")
+    assert page.get_by_role("button", name="Close 30…").evaluate(is_on_top)
+    click(page, "button", "Close 30…")
+    assert submit_button(page).evaluate(is_on_top)
+
+
+def test_a_hold_that_would_end_in_the_past_is_not_sent(server, page):
+    node = server.add_node(Name="web1")
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+    click(page, "button", "Hold…")
+    page.get_by_label("Owner").fill("oncall")
+    click(page, "button", "a time")
+
+    page.get_by_label("End", exact=True).fill("2020-01-01T12:00")
+    expect(form(page)).to_contain_text("That time has passed.")
+    expect(submit_button(page)).to_be_disabled()
+
+    page.get_by_label("End", exact=True).fill("2120-01-01T12:00")
+    expect(submit_button(page)).to_be_enabled()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback")
+def test_a_real_agents_node_is_drained_and_purged_after_its_shutdown(page, tmp_path):
+    task = script("exec sleep 120", Resources={"CPU": 20, "MemoryMB": 32})
+    quick = {"MinHealthyTime": NANOSECONDS // 10}
+    group = {"Name": "main", "Tasks": [task], "Migrate": quick, "Update": quick}
+    settings = {"heartbeat_ttl_s_min": 1.0, "heartbeat_grace_s": 5.0}
+    with running_cluster(settings=settings) as cluster, ExitStack() as agents:
+        client = cluster.client
+
+        def start(name):
+            started = agent(tmp_path / name, "-name", name, NODESTATE_ADDR=cluster.url)
+            return agents.enter_context(started)
+
+        def running_on():
+            listed = client.allocations.list()
+            return [one.node_name for one in listed if one.client_status == "running"]
+
+        process = start("old")
+        client.jobs.register({"ID": "web", "TaskGroups": [group]})
+        until(lambda: running_on() == ["old"])
+        (old,) = client.nodes.list()
+        start("new")
+        page.goto(f"{cluster.url}/ui/clients/{old.id}")
+        expect(headline(page)).to_have_text("All 2 nodes are ready")
+
+        click(page, "button", "Drain…")
+        expect(form(page)).to_contain_text("Other nodes have room")
+        click(page, "button", "Drain old")
+        expect(condition(page)).to_contain_text("Nothing runs here")
+        until(lambda: running_on() == ["new"])
+        until(lambda: not processes_in(tmp_path / "old"))
+
+        process.kill()
+        click(page, "button", "Purge…")
+        expect(form(page)).to_contain_text("No allocation is left on it")
+        click(page, "button", "Purge old")
+        expect(page.get_by_role("status")).to_have_text("old is purged.")
+        assert [one.name for one in client.nodes.list()] == ["new"]
+        assert running_on() == ["new"]
+
+        client.jobs.stop("web")
+        until(lambda: not running_on())

@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from playwright.sync_api import expect
 
+from nodestate.testing import running_cluster
 from tests.server.web.driving import (
     MARKUP,
     PHONE,
@@ -184,6 +185,80 @@ def test_the_outage_timeline_distinguishes_ttl_expiry_maintenance_and_downtime(
     for days, kind in {18: "lapsed", 6: "maintenance", 4: "down"}.items():
         x = strip["x"] + strip["width"] * (1 - days / 30)
         assert page.evaluate(on_top, [x, strip["y"] + 5]) == kind
+
+
+def test_a_day_a_week_and_a_month_each_show_the_outages_that_the_server_has_recorded(
+    own_page,
+):
+    page = own_page
+    with running_cluster() as cluster:
+        nodes = cluster.client.nodes
+        nodes.register_external_batch(machines()[:3])
+
+        def fail(name):
+            nodes.heartbeat_external(down=[name])
+            nodes.heartbeat_external(ready=[name])
+
+        fail("db0")
+        with cluster.skew_clock(seconds=timedelta(days=10)):
+            fail("db1")
+        with cluster.skew_clock(seconds=timedelta(days=14)):
+            fail("db2")
+            page.clock.set_system_time(datetime.now(UTC) + timedelta(days=14))
+            page.goto(f"{cluster.url}/ui/clients?as=outages")
+
+            for name, told in {
+                "day": "1 outage of 1 node",
+                "week": "2 outages of 2 nodes",
+                "month": "3 outages of 3 nodes",
+            }.items():
+                page.get_by_label("Range").select_option(name)
+                expect(page.locator(".fleet-outages")).to_contain_text(told)
+
+            page.get_by_role("link", name="db0").first.click()
+            own = details(page).locator(".node-outages")
+            expect(own).to_contain_text("in 1 outage")
+            own.get_by_label("Range").select_option("week")
+            expect(own).to_contain_text("No outage is recorded")
+            page.goto("about:blank")
+
+
+def test_the_history_from_a_minute_to_the_same_minute_has_its_changes(server, page):
+    server.add_node(Name="web1")
+    page.goto(f"{server.url}/ui/history?kind=node")
+    (entry,) = page.request.get(f"{server.url}/v1/history?name=web1&per_page=1").json()[
+        "Entries"
+    ]
+    minute = datetime.fromisoformat(entry["Time"]).astimezone()
+
+    for label in ("From", "To"):
+        page.get_by_label(label, exact=True).fill(f"{minute:%Y-%m-%dT%H:%M}")
+
+    expect(page).to_have_url(re.compile(r"until=\d+9999"))
+    expect(lines(page).first).to_contain_text("web1")
+
+
+def test_a_node_that_keeps_going_down_still_says_who_closed_it(server, page):
+    nodes, node = server.client.nodes, server.add_node(Name="web1", External=True)
+    nodes.set_eligibility(node.id, "ineligible", reason="bad DIMM")
+    for _ in range(20):
+        nodes.heartbeat_external(down=["web1"])
+        nodes.heartbeat_external(ready=["web1"])
+
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+
+    expect(condition(page)).to_contain_text("until somebody opens it: bad DIMM")
+
+
+def test_the_link_to_the_nodes_that_are_down_drops_the_filters(server, page):
+    nodes = server.client.nodes
+    nodes.register_external_batch(machines()[:12])
+    nodes.heartbeat_external(down=["db10", "db11"])
+    page.goto(f"{server.url}/ui/clients?as=list&rack=r0&q=db0")
+
+    click(page, "link", "2 nodes are down")
+
+    expect(page.locator("tbody .row-link")).to_have_text(["db10", "db11"])
 
 
 def check_a_month_on_a_dark_phone(page, node_id):

@@ -119,7 +119,11 @@ def test_policies_and_tokens_are_made_and_deleted(url, root, page):
     click(page, "button", "New token")
     page.get_by_label("Name", exact=True).fill(MARKUP)
     page.get_by_label("ops").check()
-    page.get_by_label("Expires after").fill("8h")
+    for typed, refusal in (("soon", "such as 7d"), ("7d", "expiry of at most 24h.")):
+        page.get_by_label("Expires after").fill(typed)
+        click(page, "button", "Create the token")
+        expect(main(page).get_by_role("alert")).to_contain_text(refusal)
+    page.get_by_label("Expires after").fill("0.25d 2h")
     click(page, "button", "Create the token")
     secret = page.get_by_label("New secret").locator("code").inner_text()
     with SyncClient(url, token=secret) as client:

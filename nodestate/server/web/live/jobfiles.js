@@ -223,12 +223,16 @@ export async function planFile(file, fallback, choices) {
 }
 
 /** Plan to run a kept version of a job, with other `counts` by group. */
-export const planVersion = ({ name, namespace }, version, counts) =>
-  ask(
+export async function planVersion({ name, namespace }, version, counts) {
+  if (!Object.values(counts ?? {}).every((one) => Number.isSafeInteger(one) && one >= 0)) {
+    throw new Error("A count is a whole number, 0 or more.");
+  }
+  return ask(
     `${pathOf(name)}/plan`,
     { namespace },
     { JobVersion: version, Counts: counts, Diff: true },
   );
+}
 
 /** Write with a `body` that names the job's index or version, which must not have changed. */
 export async function writeUnlessChanged(path, body, namespace, reason) {

@@ -23,6 +23,8 @@ const LINES = 50;
 const RECORD_LINES = 8;
 const ACTORS_MAX = 8;
 const TYPING_MS = 200;
+/** The field "To" has no seconds, and means all of its minute. */
+const MINUTE_END_MS = 59_999;
 export const TOLD_KINDS = "-evaluation,-service";
 const KINDS = [
   ["", "all kinds"],
@@ -39,13 +41,14 @@ const KINDS = [
 /** Their names need no word before them. */
 const KNOWN_BY_NAME = /^(node|job|deployment|allocation|leader|member|restore)$/;
 
-/** Returns what `followHistory` shows; `version` and `isPaused` are values here. */
+/** Returns what `followHistory` shows; `version` and `isPaused` are values here. Without a `query`, nothing. */
 export function useHistory(query, options) {
   const key = JSON.stringify(query);
   const [result, setResult] = useState({});
   const latest = useRef();
   latest.current = options;
   useEffect(() => {
+    if (!query) return;
     const left = new AbortController();
     const wanted = {
       ...options,
@@ -165,8 +168,8 @@ function Filters({ lines }) {
     </button>
   `;
   const actorChip = ([key, own]) => chip(`by ${own[0].who}`, false, { by: key });
-  const time = (key, label) => html`
-    <${TimeField} label=${label} value=${timeIn(key)} onChoose=${(at) => set({ [key]: at })} />
+  const time = (key, label, laterMs = 0) => html`
+    <${TimeField} label=${label} value=${timeIn(key)} onChoose=${(at) => set({ [key]: at && at + laterMs })} />
   `;
   const record = id ? `${kind} ${fleet.nodes.get(id)?.name ?? lines[0]?.name ?? id}` : name;
   return html`
@@ -178,7 +181,7 @@ function Filters({ lines }) {
         value=${kind}
         onChoose=${(chosen) => set({ kind: chosen, id: "", name: "", namespace: "" })}
       />
-      ${time("since", "From")} ${time("until", "To")}
+      ${time("since", "From")} ${time("until", "To", MINUTE_END_MS)}
     </div>
     <div class="chips" role="group" aria-label="Who">
       ${record && chip(record, true, { id: "", name: "", namespace: "" })}
@@ -263,9 +266,9 @@ export function LineText({ line, children }) {
   return html`<span>${capitalize(word)}<strong>${subject}</strong>${` ${verb}${more}${earlier}`}${children}</span>`;
 }
 
-/** One record's latest changes; `params` name it as the History view's address does. */
+/** One record's latest changes; `params` name it as the History view's address does, or are false. */
 export function useRecordHistory(params, version, at) {
-  const query = { ...params, until: timeParameter(at) };
+  const query = params && { ...params, until: timeParameter(at) };
   const read = useHistory(query, { lineCount: RECORD_LINES, version });
   return { ...read, href: address(["history"], { ...params, until: at }) };
 }

@@ -127,6 +127,7 @@ export function HoldForm({ node, onClose }) {
     const body = { Reason: reason, ...(until && { Until: new Date(until) }) };
     return change(node, pathOf(owner), { ...body, ...(drains && { Drain: spec }) });
   }
+  const isOver = end === "a time" && endAt > 0 && endAt <= Date.now();
   const replaced = node.holds.find((one) => one.Owner === owner);
   const replacing = replaced ? `It replaces the hold ${heldBy([replaced])}.` : "";
   const effect = join([replacing, !drains && drainEnd(node, replaced)], " ");
@@ -135,7 +136,8 @@ export function HoldForm({ node, onClose }) {
     <${ActionForm}
       submit=${warning ? `Hold anyway, ${warning}` : submit}
       consent=${drains ? drainConsent && effect + drainConsent : effect}
-      choices=${JSON.stringify([owner, drains, spec])}
+      choices=${JSON.stringify([owner, drains, spec, isOver])}
+      obstacle=${isOver && "That time has passed. Choose a later end."}
       reasonHint="packet loss, ticket 4127"
       run=${hold}
       done="${node.name} is held by ${owner}."

@@ -103,6 +103,8 @@ const AVOIDED_WORDS = {
   "read-only": "Its disk is read-only",
 };
 
+const TURN = /^(closed|began to drain|opened|joined)|open again/;
+
 const foundItClosed = ({ verb, fields }) =>
   verb === "began to drain" && !fields.some((one) => one.Name === "SchedulingEligibility");
 
@@ -119,15 +121,23 @@ export function NodePanel({ id, at }) {
   const [inHistory, setInHistory] = useState(null);
   const outage = outageInEvents(record) ?? inHistory;
   // After a drain that found it closed, the node is closed for the earlier reason.
-  const told = (history.lines ?? []).filter((one) => node?.isDraining || !foundItClosed(one));
+  const linesIn = ({ lines = [] }) =>
+    lines.filter((one) => node?.isDraining || !foundItClosed(one));
+  const told = linesIn(history);
   // Why it is closed is in the last change that closed it, unless one has opened it since.
   // A restore may have undone the changes before it, but it brings back the node's events.
-  const restoredIndex = history.known?.Restores[0]?.Index ?? 0;
-  const lasting = told.filter(({ index }) => index > restoredIndex);
+  function turnIn(read) {
+    const restoredIndex = read.known?.Restores[0]?.Index ?? 0;
+    return linesIn(read).find(({ index, verb }) => index > restoredIndex && TURN.test(verb));
+  }
+  // A node that keeps going down pushes that change out of its latest ones, and its events.
+  const isOlder = node && !node.isOpen && Boolean(history.next) && !turnIn(history);
+  const value = node?.isDraining ? "draining" : "eligible";
+  const older = useRecordHistory(isOlder && { kind: "node", id, value }, now?.index, at);
   const turn =
-    lasting.find(({ verb }) =>
-      /^(closed|began to drain|opened|joined)|open again/.test(verb),
-    ) ?? events.find(({ verb }) => /^(Closed|Drain started|Opened)/.test(verb));
+    turnIn(history) ??
+    turnIn(older) ??
+    events.find(({ verb }) => /^(Closed|Drain started|Opened)/.test(verb));
   const cause = /^(closed|began|drain)/i.test(turn?.verb) ? turn : null;
   let missing = html`<p class="dim">${at ? "It was not in the fleet." : "It was purged, or the address is wrong."}</p>`;
   if (at && error?.status !== 404)

@@ -17,7 +17,7 @@ import { holdsOn, rollsIn } from "../live/rolls.js";
 import { causeOf } from "../live/sentences.js";
 import { alarms, signOf } from "../live/servers.js";
 import { may } from "../live/session.js";
-import { address, jobLink, link, nodeLink, route } from "../route.js";
+import { address, fleetLink, jobLink, link, nodeLink, route } from "../route.js";
 import { ruleLink, Rules } from "./health.js";
 import {
   lineLink,
@@ -159,7 +159,7 @@ function downConcern(nodes, earliest) {
       since && `the first ${since}`,
       waited,
     ]),
-    href: link("clients", "", { state: "down" }),
+    href: fleetLink({ state: "down" }),
   };
 }
 
@@ -173,7 +173,7 @@ function ailingConcern(nodes) {
         : `${first.name} is unhealthy`,
       names: second && namesOf(nodes),
       note: some(new Set(nodes.flatMap((node) => node.ailments))),
-      href: second ? link("clients", "", { state: "unhealthy" }) : nodeLink(first.id),
+      href: second ? fleetLink({ state: "unhealthy" }) : nodeLink(first.id),
     }
   );
 }

@@ -7,9 +7,9 @@ import { redraw } from "../live/redraw.js";
 import { may } from "../live/session.js";
 import {
   allocationLink,
+  fleetLink,
   go,
   jobLink,
-  link,
   nodeLink,
   serviceLink,
   variableLink,
@@ -86,7 +86,7 @@ function find(typed) {
     results.unshift({
       name: `Show the ${plural(nodes.length, "node")} with “${typed}”`,
       sign: "go",
-      href: link("clients", "", { q: typed, state: "" }),
+      href: fleetLink({ q: typed }),
     });
   }
   return results.sort((a, b) => (b.name === typed) - (a.name === typed));

@@ -194,6 +194,23 @@ function Boxes({ label, records, chosen, onChoose }) {
   `;
 }
 
+/** A typed time, such as "1d 12h", as the servers read it: they know no days. */
+function toTtl(typed) {
+  const text = typed.replaceAll(" ", "");
+  if (!/^(\d+(\.\d+)?[dhms])*$/.test(text)) {
+    throw new Error("Give the expiry in days, hours or minutes, such as 7d, 8h or 30m.");
+  }
+  return text.replace(/([\d.]+)d/g, (_, days) => `${days * 24}h`);
+}
+
+/** Throw a refusal, in the page's words if it is of the expiry. */
+function explainExpiry(error) {
+  const [, side, bound] = /expiration time cannot be (more|less) than (\S+)/i.exec(error.message) ?? [];
+  if (!side) throw error;
+  const limit = `${side === "more" ? "most" : "least"} ${bound.replace(/(?<=[hm])(0m)?0s$/, "")}`;
+  throw new Error(`These servers allow an expiry of at ${limit}. No token was made.`);
+}
+
 function TokenForm({ onMade, onChange, onClose }) {
   const [fields, setFields] = useState({
     name: "",
@@ -230,13 +247,15 @@ function TokenForm({ onMade, onChange, onClose }) {
     const body = {
       Name: fields.name.trim(),
       Type: fields.type,
-      ExpirationTTL: fields.ttl.trim(),
+      ExpirationTTL: toTtl(fields.ttl),
       ...(isClient && {
         Policies: ticked.policies,
         Roles: ticked.roles.map((Name) => ({ Name })),
       }),
     };
-    const made = await write("/v1/acl/token", body, { reason }).finally(onChange);
+    const made = await write("/v1/acl/token", body, { reason })
+      .catch(explainExpiry)
+      .finally(onChange);
     if (!made)
       throw new Error(
         "The token is made, but its secret did not arrive. Delete it, and try again.",
