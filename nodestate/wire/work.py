@@ -20,6 +20,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobAction, JobSummary, Opaque
 from nodestate.model.job_diff import JobDiff
 from nodestate.model.node import LegacyResources, NetworkResource, Record
+from nodestate.model.stability import Fallback
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
 
@@ -129,7 +130,7 @@ class JobValidated(Record, frozen=True, kw_only=True):
 
 
 class JobVersions(Record, frozen=True, kw_only=True):
-    """The retained versions of a job, the newest first."""
+    """The retained versions of a job, the newest first; `Fallback` is included on request."""
 
     diffs: tuple[JobDiff, ...] | None = None
     index: int
@@ -137,6 +138,7 @@ class JobVersions(Record, frozen=True, kw_only=True):
     last_contact: int  # ns
     versions: tuple[Job, ...]
     next_token: str = ""
+    fallback: Annotated[Fallback | None, MAY_BE_ABSENT] = None
 
 
 class DesiredUpdates(Record, frozen=True, kw_only=True):

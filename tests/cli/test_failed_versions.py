@@ -1,4 +1,4 @@
-"""Tests that `job scale` and `job start` ask a person before they roll out a failed version."""
+"""Tests that `job scale` and `job start` ask a person before they roll out an unstable version."""
 
 from unittest.mock import AsyncMock
 
@@ -6,13 +6,14 @@ import pytest
 
 from nodestate.client.work import Jobs
 from nodestate.errors import ResponseError
+from nodestate.model.stability import fallback_of
 from tests.cli.conftest import Keyboard, run_at
 from tests.fakes import Terminal
 from tests.server.api.leading import running_site, service
 
 pytestmark = pytest.mark.slow
 
-QUESTION = "roll out the failed version?"
+QUESTION = "roll out the unstable version?"
 
 
 @pytest.fixture
@@ -52,6 +53,44 @@ async def test_a_person_decides_whether_the_failed_version_rolls_out(
     assert QUESTION in ran.out
     assert "nodestate job revert 'web' 0" in ran.out
     assert version(site) - before == versions_made
+
+
+@pytest.mark.parametrize("canary", [0, 1])
+async def test_a_change_that_was_stopped_before_it_became_stable_is_asked_about(
+    site, canary
+):
+    await site.begin(service("bad", Canary=canary))
+    await site.api.ask("DELETE", "/v1/job/web")
+
+    ran = await at_terminal(site, "job start -detach web")
+
+    told = (await site.api.get("/v1/job/web/versions?fallback=true")).json["Fallback"]
+    assert (
+        f"{told['Warning']} To go back first: nodestate job revert 'web' 0" in ran.out
+    )
+    assert "The change after version 0 never became stable." in ran.out
+    assert ("No canary guards this start" in ran.out) == bool(canary)
+    assert "Fallback" not in (await site.api.get("/v1/job/web/versions")).json
+
+
+async def test_a_change_back_to_what_was_once_stable_is_started_without_a_question(
+    site,
+):
+    await site.deploy(service("better"))
+    await site.begin(service("good"))
+    await site.api.ask("DELETE", "/v1/job/web")
+
+    ran = await at_terminal(site, "job start -detach web")
+
+    assert (ran.code, QUESTION in ran.out) == (0, False)
+
+
+async def test_a_change_without_deployments_is_scaled_without_a_question(site):
+    await site.api.put("/v1/jobs", {"Job": service("better", MaxParallel=0)})
+
+    ran = await at_terminal(site, "job scale -detach web 4")
+
+    assert (ran.code, version(site), QUESTION in ran.out) == (0, 2, False)
 
 
 async def test_a_failed_change_of_the_count_alone_is_no_failed_version(site):
@@ -126,3 +165,13 @@ async def test_a_script_is_not_asked(site):
     ran = await site.serving(run_at(site.url, "job scale -detach web 4"))
 
     assert (ran.code, version(site)) == (0, 2)
+
+
+async def test_the_change_stays_unstable_when_its_deployment_has_been_collected(site):
+    await fail(site, service("bad"))
+    await site.api.ask("DELETE", "/v1/job/web")
+    state = site.api.replica.state()
+
+    fallback = fallback_of(state.history_of(state.job(("default", "web"))), None)
+
+    assert fallback.warning == "The change after version 0 never became stable."

@@ -9,8 +9,6 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from msgspec.structs import replace
-
 from nodestate.cli.flags import Flag, repeated, switch
 from nodestate.cli.job.failures import TaskFailures
 from nodestate.cli.job.work import MONITOR_FLAGS, follow_evaluations
@@ -36,13 +34,12 @@ from nodestate.cli.watching import patiently
 from nodestate.client import Client, Query
 from nodestate.errors import ResponseError
 from nodestate.model.deployment import (
-    DEPLOYMENT_FAILED,
     DEPLOYMENT_RUNNING,
     DEPLOYMENT_SUCCESSFUL,
     ROLLING_BACK,
     Deployment,
 )
-from nodestate.model.job import SERVER_FIELDS, Job
+from nodestate.model.stability import fallback_of
 from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
 from nodestate.wire.work import JobWritten
 
@@ -164,8 +161,10 @@ def check_wait(session: Session) -> None:
         raise session.refuse("-wait cannot be used with -detach or -json")
 
 
-async def confirm_failed_version(session: Session, client: Client, job_id: str) -> None:
-    """Ask a person before a start or a new count rolls out a version whose deployment failed.
+async def confirm_unstable_version(
+    session: Session, client: Client, job_id: str
+) -> None:
+    """Ask a person before a start or a new count rolls out a change that never became stable.
 
     A script is not asked, as with Nomad: a refusal could keep it from adding capacity.
     """
@@ -173,27 +172,20 @@ async def confirm_failed_version(session: Session, client: Client, job_id: str) 
         return
     try:
         deployment = await client.jobs.deployment(job_id)
+        versions = (await client.jobs.versions(job_id)).versions
     except ResponseError as error:
-        if error.status == HTTPStatus.FORBIDDEN:
-            return  # a token for scaling need not be allowed to read the job
+        # A token for scaling need not be allowed to read the job. The write reports an unknown job.
+        if error.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}:
+            return
         raise
-    if deployment is None or deployment.status != DEPLOYMENT_FAILED:
-        return
-    versions = (await client.jobs.versions(job_id)).versions
-    stable = next((one for one in versions if one.stable and not one.stop), None)
-    if stable is None or _definition(stable) == _definition(versions[0]):
+    fallback = fallback_of(versions, deployment)
+    if fallback is None or not fallback.warning:
         return
     session.console.output(
-        f"The deployment of version {deployment.job_version} has failed. To go back first: "
-        f"nodestate job revert {shell_quoted(job_id)} {stable.version}"
+        f"{fallback.warning} To go back first: "
+        f"nodestate job revert {shell_quoted(job_id)} {fallback.version}"
     )
-    confirm(session, "roll out the failed version", "Nothing was changed")
-
-
-def _definition(job: Job) -> Job:
-    """Return the job without what a stop, a new count or a deployment changes."""
-    groups = (replace(group, count=0, scaling=None) for group in job.task_groups)
-    return replace(job, stop=False, task_groups=tuple(groups), **SERVER_FIELDS)
+    confirm(session, "roll out the unstable version", "Nothing was changed")
 
 
 async def follow_change(session: Session, client: Client, written: JobWritten) -> int:

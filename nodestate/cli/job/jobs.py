@@ -23,7 +23,7 @@ from nodestate.cli.job.deployments import (
     CHANGE_FLAGS,
     PROMOTION_FLAGS,
     check_wait,
-    confirm_failed_version,
+    confirm_unstable_version,
     follow_change,
     progress_of,
     promote,
@@ -938,7 +938,7 @@ async def _follow_unless_detached(
             "for the scaling event",
             default="scaled by an operator",
         ),
-        switch("yes", "do not ask before a failed version is rolled out"),
+        switch("yes", "do not ask before an unstable version is rolled out"),
     ],
     error_prefix="Error scaling job",
 )
@@ -962,7 +962,7 @@ async def _scale(
     if len(groups) != 1:
         raise session.refuse(f"Name one of the groups: {', '.join(groups)}")
     if count:  # a count of 0 starts nothing
-        await confirm_failed_version(session, client, job_id)
+        await confirm_unstable_version(session, client, job_id)
     written = await client.jobs.scale(
         job_id, groups[0], count, message=session.args.message
     )

@@ -8,7 +8,7 @@ from nodestate.cli.job.batch import next_run_text
 from nodestate.cli.job.deployments import (
     CHANGE_FLAGS,
     check_wait,
-    confirm_failed_version,
+    confirm_unstable_version,
     follow_change,
 )
 from nodestate.cli.lookup import WHOLE_ID_FLAG, find_job_id
@@ -40,7 +40,7 @@ async def _start(session: Session, client: Client, job: str) -> int:
             f'Job "{job_id}" is not stopped: it is {stopped.status}',
             hint="'nodestate job restart' restarts the tasks that run",
         )
-    await confirm_failed_version(session, client, job_id)
+    await confirm_unstable_version(session, client, job_id)
     written = await _register_unstopped(client, found)
     if session.wrote_json(written):
         return EXIT_OK

@@ -37,12 +37,12 @@ def command_and_count(client):
     return group.tasks[0].config["command"], group.count
 
 
-def run_a_canary(client, **update):
+def run_a_canary(client, count=2, **update):
     """Leave version 0 stable and running; return the id of version 1's deployment."""
     update |= {"Canary": 1, "MinHealthyTime": 1}
     client.jobs.register(job(count=2, Update=update))
     until(lambda: client.jobs.read("web").stable)
-    client.jobs.register(job(count=2, command="bad", Update=update))
+    client.jobs.register(job(count=count, command="bad", Update=update))
     until(lambda: client.jobs.deployment("web").job_version == 1)
     return client.jobs.deployment("web").id
 
@@ -81,7 +81,7 @@ def test_scale_keeps_the_stable_version_and_revert_keeps_the_count(server, page)
 
     click(page, "button", "Scale…")
     page.get_by_label("Count").fill("3")
-    click(page, "button", "1, with the failed change")
+    click(page, "button", "1, unstable")
     expect(form(page).locator("dd")).to_contain_text("canary")
     click(page, "button", "Cancel")
     click(page, "button", "Scale…")
@@ -105,22 +105,45 @@ def test_scale_keeps_the_stable_version_and_revert_keeps_the_count(server, page)
     assert command_and_count(client) == ("bad", 4)
 
 
-def test_start_preselects_the_stable_version_after_the_deployments_are_collected(
-    server, page
+@pytest.mark.parametrize("has_failed_before", [False, True])
+def test_start_preselects_the_stable_version_if_a_stop_has_cancelled_the_deployment(
+    server, page, has_failed_before
 ):
+    client = server.client
     server.run_agents(1, speed=100)
-    run_and_fail_a_canary(server.client)
-    server.client.jobs.stop("web")
-    page.route("**/v1/deployments?*", lambda route: route.fulfill(json=[]))
+    deployment_id = run_a_canary(client)
+    if has_failed_before:
+        client.deployments.fail(deployment_id)
+        client.jobs.stop("web")
+        # No node has that much CPU, so this start cannot become stable.
+        client.jobs.register(job(count=2, cpu=10**6, Update={"Canary": 1}))
+        until(lambda: client.jobs.deployment("web").job_version == 3)
+    client.jobs.stop("web")
     page.goto(f"{server.url}/ui/jobs/web")
 
     click(page, "button", "Start…")
     expect(form(page)).to_contain_text(
-        "The change after version 0 never became stable."
+        "The change after version 0 never became stable. No canary guards this start"
     )
     submit(page, "Start web")
 
-    assert command_and_count(server.client) == ("serve", 2)
+    assert command_and_count(client) == ("serve", 2)
+
+
+def test_start_offers_the_count_of_the_stable_version(server, page):
+    client = server.client
+    server.run_agents(1, speed=100)
+    client.deployments.fail(run_a_canary(client, count=5))
+    client.jobs.stop("web")
+    page.goto(f"{server.url}/ui/jobs/web")
+
+    click(page, "button", "Start…")
+    expect(form(page)).to_contain_text("Start 5 allocations")
+    page.get_by_role("checkbox", name="Keep main at 5; version 0 has 2").uncheck()
+    expect(form(page)).to_contain_text("Start 2 allocations")
+    submit(page, "Start web")
+
+    assert command_and_count(client) == ("serve", 2)
 
 
 def test_a_plan_whose_numbers_alone_change_needs_no_new_consent(server, own_page):

@@ -73,17 +73,6 @@ export async function openJob({ name, namespace, version }, asJson) {
   return { current, file: { ...EMPTY_FILE, text } };
 }
 
-/** Whether two versions of a job differ in no more than their counts, and being stopped. */
-export function haveSameTasks(one, other) {
-  const textOf = (job) =>
-    JSON.stringify({
-      ...job,
-      ...Object.fromEntries(SERVER_FIELDS.map((key) => [key, null])),
-      TaskGroups: job.TaskGroups.map((group) => ({ ...group, Count: 0, Scaling: null })),
-    });
-  return textOf(one) === textOf(other);
-}
-
 function withoutNulls(value) {
   if (Array.isArray(value)) return value.map(withoutNulls);
   if (value?.constructor !== Object) return value;

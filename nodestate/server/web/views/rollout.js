@@ -3,13 +3,7 @@ import { join, number } from "../format.js";
 import { html, useEffect, useState } from "../html.js";
 import { isActive } from "../live/deployments.js";
 import { fleet, workOf } from "../live/fleet.js";
-import {
-  haveSameTasks,
-  JOB_CHANGED,
-  planVersion,
-  startJob,
-  writeUnlessChanged,
-} from "../live/jobfiles.js";
+import { JOB_CHANGED, planVersion, startJob, writeUnlessChanged } from "../live/jobfiles.js";
 import { may } from "../live/session.js";
 import { ActionForm } from "./actions.js";
 import { Changes } from "./changes.js";
@@ -35,15 +29,27 @@ function allows(group, count) {
   return min <= count && count <= max;
 }
 
-/** The counts that the job has now, by group, where `version` has others and allows these. */
-function keptCounts(record, version) {
-  const differs = ({ Name: name, Count: count }) => {
-    const group = groupIn(version, name);
+/**
+ * Offers to keep each count that the job has now, where `version` has another and allows this
+ * one; not for the group `except`. Returns `{counts, dropped, boxes}`: the kept counts by group,
+ * the groups that the user has unticked, and the checkboxes.
+ */
+function useKeptCounts(record, version, except) {
+  const [dropped, setDropped] = useState([]);
+  const scaled = record.TaskGroups.filter(({ Name: name, Count: count }) => {
+    const group = version && name !== except && groupIn(version, name);
     return group && group.Count !== count && allows(group, count);
-  };
-  return Object.fromEntries(
-    record.TaskGroups.filter(differs).map((one) => [one.Name, one.Count]),
-  );
+  });
+  const box = ({ Name: name, Count: count }) => html`
+    <${Checkbox}
+      label="Keep ${name} at ${number(count)}; version ${version.Version} has ${number(groupIn(version, name).Count)}"
+      checked=${!dropped.includes(name)}
+      onChange=${(isKept) => setDropped(isKept ? dropped.filter((one) => one !== name) : [...dropped, name])}
+    />
+  `;
+  const kept = scaled.filter((one) => !dropped.includes(one.Name));
+  const counts = Object.fromEntries(kept.map((one) => [one.Name, one.Count]));
+  return { counts, dropped, boxes: scaled.map(box) };
 }
 
 /** A sentence for each count that cannot be kept. Not every token may see that in a plan. */
@@ -75,54 +81,37 @@ async function revert(job, record, version, counts, reason) {
   }
 }
 
-/** Why the current version should not be rolled out in the place of `stable`, if so. */
-function failureText(job, record, stable) {
-  const deployment = fleet.deployments.get(job.key);
-  if (deployment) {
-    const hasFailed =
-      deployment.Status === "failed" && deployment.JobVersion > stable.Version;
-    return hasFailed && `The deployment of version ${deployment.JobVersion} has failed.`;
-  }
-  // Garbage collection removes a stopped job's deployments hours before the job.
-  const isDeployed = record.TaskGroups.some((one) => one.Update?.MaxParallel > 0);
-  const wasCollected = record.Stop && isDeployed;
-  return wasCollected && `The change after version ${stable.Version} never became stable.`;
-}
-
 /**
- * Starting or scaling rolls out the current version, even if its deployment has failed. So
- * the latest stable version is offered too. Returns `{version, picked, field}`: the version
- * to run, or null until the versions are read; the user's own pick; and the field for it.
+ * Starting or scaling rolls out the current version, even if it never became stable. So the
+ * servers' fallback is offered too. Returns `{version, picked, field}`: the version to run,
+ * or null until the versions are read; the user's own pick; and the field for it.
  */
 function useVersionChoice(job, record) {
   const [picked, setPicked] = useState();
   const { record: kept, error } = useRecord(
     `${job.path}/versions`,
-    { namespace: job.namespace },
-    job.index,
+    { namespace: job.namespace, fallback: true },
+    [job.index, fleet.deployments.get(job.key)?.Status].join(),
   );
   if (!kept) return { version: null, field: error && html`<p>${error.message}</p>` };
-  const current = kept.Versions.find((one) => one.Version === record.Version) ?? record;
-  const stable = kept.Versions.find((one) => one.Stable && !one.Stop);
-  if (record.Stable || !stable || haveSameTasks(stable, current))
-    return { version: record };
+  if (!kept.Fallback) return { version: record };
 
-  const failure = failureText(job, record, stable);
-  const hasFailed = Boolean(failure);
+  const stable = kept.Versions.find((one) => one.Version === kept.Fallback.Version);
+  const { Warning: warning } = kept.Fallback;
   if (!mayRevert(job)) {
     const field = html`
-      <p class="is-down">${failure} Your token may not go back to version ${stable.Version}.</p>
-      <label class="checkbox"><input type="checkbox" required />Roll out the failed version</label>
+      <p class="is-down">${warning} Your token may not go back to version ${stable.Version}.</p>
+      <label class="checkbox"><input type="checkbox" required />Roll out the unstable version</label>
     `;
-    return { version: record, field: hasFailed && field };
+    return { version: record, field: warning && field };
   }
   const labels = [
     `${stable.Version}, stable`,
-    `${record.Version}, ${hasFailed ? "with the failed change" : "current"}`,
+    `${record.Version}, ${warning ? "unstable" : "current"}`,
   ];
-  const isStable = picked ?? hasFailed;
+  const isStable = picked ?? Boolean(warning);
   const field = html`
-    ${hasFailed && html`<p class="is-down">${failure}</p>`}
+    ${warning && html`<p class="is-down">${warning}</p>`}
     <${Choice}
       look="segments"
       label="Version"
@@ -216,7 +205,7 @@ function PlannedForm(props) {
 
 export function StartForm({ job, record, onClose }) {
   const { version, picked, field } = useVersionChoice(job, record);
-  const counts = version && keptCounts(record, version);
+  const { counts, dropped, boxes } = useKeptCounts(record, version);
   const start = (reason) =>
     version === record
       ? startJob(job.name, job.namespace, record.JobModifyIndex, reason)
@@ -224,14 +213,14 @@ export function StartForm({ job, record, onClose }) {
   return html`
     <${PlannedForm}
       ...${{ job, record, version, counts, onClose }}
-      choices=${String(picked)}
+      choices=${JSON.stringify([picked, dropped])}
       obstacle=${!record.Stop && `${job.name} was started meanwhile.`}
       submit="Start ${job.name}"
       reasonHint="the database is back"
       run=${start}
       done="${job.name} is starting."
     >
-      ${job.spawns && html`<p>It makes children again.</p>`} ${field}
+      ${job.spawns && html`<p>It makes children again.</p>`} ${field} ${boxes}
     <//>
   `;
 }
@@ -242,7 +231,8 @@ export function ScaleForm({ job, record, onClose }) {
   const [count, setCount] = useState(String(groups[0].Count));
   const group = groupIn(record, name);
   const { version, picked, field } = useVersionChoice(job, record);
-  const counts = version && { ...keptCounts(record, version), [name]: Number(count) };
+  const { counts: kept, dropped, boxes } = useKeptCounts(record, version, name);
+  const counts = { ...kept, [name]: Number(count) };
   function choose(chosen) {
     setName(chosen);
     setCount(String(groupIn(record, chosen).Count));
@@ -267,7 +257,7 @@ export function ScaleForm({ job, record, onClose }) {
   return html`
     <${PlannedForm}
       ...${{ job, record, version, counts, obstacle, onClose }}
-      choices=${JSON.stringify([name, count, picked])}
+      choices=${JSON.stringify([name, count, picked, dropped])}
       submit="Scale ${name} from ${number(group?.Count ?? 0)} to ${count || "…"}"
       reasonHint="sale on Friday"
       run=${scale}
@@ -296,23 +286,14 @@ export function ScaleForm({ job, record, onClose }) {
           onInput=${(event) => setCount(event.target.value)}
         />
       </label>
-      ${field}
+      ${field} ${boxes}
       ${mayBeRefused && html`<p class="dim">A job with an update block cannot be scaled until its deployment has ended.</p>`}
     <//>
   `;
 }
 
 export function RevertForm({ job, record, earlier, onClose }) {
-  const [dropped, setDropped] = useState([]);
-  const scaled = Object.entries(keptCounts(record, earlier));
-  const counts = Object.fromEntries(scaled.filter(([name]) => !dropped.includes(name)));
-  const keep = ([name, count]) => html`
-    <${Checkbox}
-      label="Keep ${name} at ${number(count)}; version ${earlier.Version} has ${number(groupIn(earlier, name).Count)}"
-      checked=${!dropped.includes(name)}
-      onChange=${(isKept) => setDropped(isKept ? dropped.filter((one) => one !== name) : [...dropped, name])}
-    />
-  `;
+  const { counts, dropped, boxes } = useKeptCounts(record, earlier);
   const effect = [
     `The job goes back to the definition of version ${earlier.Version}.`,
     record.Stop && "It is stopped, and would start.",
@@ -329,7 +310,7 @@ export function RevertForm({ job, record, earlier, onClose }) {
       done="${job.name} goes back to version ${earlier.Version}."
     >
       <p>${join(effect, " ")}</p>
-      ${scaled.map(keep)}
+      ${boxes}
     <//>
   `;
 }

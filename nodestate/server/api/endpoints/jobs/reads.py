@@ -30,6 +30,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobKey
 from nodestate.model.job_diff import JobDiff
 from nodestate.model.outcome import JOB_NOT_FOUND
+from nodestate.model.stability import fallback_of
 from nodestate.model.text import NANOSECONDS, excerpt
 from nodestate.planning.job_diff import compare_jobs
 from nodestate.server.api import job_sources, request, views
@@ -64,6 +65,7 @@ from nodestate.server.api.view import seen_with
 from nodestate.server.api.views import JobRow
 from nodestate.server.calls.options import ReadOptions
 from nodestate.server.calls.waiting import wait_until_fresh
+from nodestate.wire import ABSENT
 from nodestate.wire.work import (
     ActionListed,
     JobStub,
@@ -163,11 +165,16 @@ async def list_job_versions(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/versions`."""
     key, options = await _begin(call)
     shows_diffs = request.read_flag(call.query, "diffs")
+    shows_fallback = request.read_flag(call.query, "fallback")
     base_text = call.query.get("diff_version", "")
     state, job, headers = await read_job_record(call, options, key)
     if job is None:
         return text_reply(404, VERSIONS_NOT_FOUND, headers)
     index, versions = state.record_index(JOBS, job), tuple(state.history_of(job))
+    shown = tuple(map(shown_job, versions))
+    fallback = None
+    if shows_fallback:
+        fallback = fallback_of(shown, latest_of(state.deployments_of(key)))
     base = next((one for one in versions if str(one.version) == base_text), None)
     if base_text and base is None:
         raise RequestError(
@@ -184,7 +191,8 @@ async def list_job_versions(call: HttpCall) -> Reply:
         index=index,
         known_leader=status.leader_id is not None,
         last_contact=round((status.last_contact_s or 0.0) * NANOSECONDS),
-        versions=tuple(map(shown_job, versions)),
+        versions=shown,
+        fallback=fallback or ABSENT,
     )
     return call.json(answer, headers=headers)
 
@@ -400,6 +408,8 @@ async def load_job_versions(call: HttpCall, past: PastState) -> None:
     keys = _job_keys(call)
     await load_job(call, past)
     await past.load(State.job_versions, only=lambda one: one.key in keys)
+    if request.read_flag(call.query, "fallback"):
+        await past.load(State.deployments, only=lambda one: one.job_key in keys)
 
 
 async def load_of_job(table: Table[Any, Any], call: HttpCall, past: PastState) -> None:

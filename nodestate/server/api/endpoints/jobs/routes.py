@@ -199,6 +199,7 @@ ROUTES: Final = (
             JobVersions,
             NAMESPACE,
             flag("diffs", "Add what each version changed."),
+            flag("fallback", "Add the stable version to go back to, if there is one."),
             Parameter(
                 "diff_version",
                 "Add how each version differs from this one.",
