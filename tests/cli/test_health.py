@@ -85,8 +85,13 @@ async def test_job_status_shows_a_failure_even_if_its_stderr_cannot_be_read(
         ([placed(1, "failed", EXITED), placed(2, "running")], {}),
         ([placed(1, "failed", EXITED, DesiredStatus="stop")], {}),
         ([placed(1, "failed", EXITED)], {"Stop": True}),
+        (
+            [placed(1, "failed", EXITED, DeploymentStatus={"Canary": True})],
+            {"Version": 4},
+        ),
+        ([placed(1, "failed", EXITED)], {"TaskGroups": [{"Name": "new", "Tasks": []}]}),
     ],
-    ids=["replaced", "not wanted", "stopped job"],
+    ids=["replaced", "not wanted", "stopped job", "reverted canary", "renamed group"],
 )
 async def test_a_replaced_or_stopped_failure_is_listed_under_past_failures(
     status, allocations, fields

@@ -7,7 +7,7 @@ command does not fail.
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
@@ -30,6 +30,7 @@ from nodestate.cli.lookup import find_job_id
 from nodestate.cli.session import CommandError, Session, command, duration_flag
 from nodestate.cli.terminal import columns, short_id
 from nodestate.client import Client, Query
+from nodestate.clock import in_slices
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import (
     COMPLETE,
@@ -41,8 +42,8 @@ from nodestate.model.allocation import (
     failing_task,
     has_timed_out,
 )
+from nodestate.model.failures import current_failures
 from nodestate.model.job import DEFAULT_UPDATE, Job, TaskGroup
-from nodestate.model.order import CREATED
 from nodestate.model.service import CRITICAL, PASSING, WARNING
 from nodestate.model.text import NANOSECONDS
 from nodestate.wire.agent_proxy import CheckResult
@@ -104,25 +105,21 @@ def _failure_of(one: Allocation) -> _Failure | None:
 
 
 def _failures(
-    job: Job, allocations: Sequence[Allocation]
+    job: Job, allocations: Sequence[Allocation], missing_ids: Container[str]
 ) -> tuple[list[_Failure], list[_Failure]]:
     """Return a job's current failures and its past failures.
 
-    Of several failures with the same task group and cause, only the newest is returned.
+    `missing_ids` are the ended allocations whose failure still matters. Of several failures with
+    the same task group and cause, only the newest is returned.
     """
     current: dict[tuple[str, str], _Failure] = {}
     past: dict[tuple[str, str], _Failure] = {}
-    newest: dict[tuple[str, str], tuple[int, int]] = {}
     for one in newest_first(allocations):
-        # A replacement has the name of the allocation it replaces. A system job's allocations share
-        # their names, and differ only by node.
-        slot = one.name, one.node_id if job.type.runs_on_every_node else ""
-        is_replaced = newest.setdefault(slot, CREATED(one)) > CREATED(one)
         if failure := _failure_of(one):
-            is_superseded = is_replaced and one.client_status in {FAILED, COMPLETE}
-            is_over = job.stop or one.desired_status != RUN or is_superseded
+            has_ended = one.client_status in {FAILED, COMPLETE}
+            is_current = one.id in missing_ids if has_ended else not job.stop
             key = one.task_group, failure.cause
-            (past if is_over else current).setdefault(key, failure)
+            (current if is_current else past).setdefault(key, failure)
     others = [one for key, one in past.items() if key not in current]
     return [*current.values()][:CAUSES_MAX], others[:CAUSES_MAX]
 
@@ -140,7 +137,8 @@ async def show_failures(
     The stderr is read from agents, and so only with `asks_agents`.
     """
     console, verbose = session.console, session.args.verbose
-    current, past = _failures(job, allocations)
+    missing = await in_slices(current_failures(job, allocations), session.clock)
+    current, past = _failures(job, allocations, {one.id for one in missing})
     for title, failures in ("Past Failures", past), ("Failures", current):
         rows = [
             [short_id(one.id, verbose=verbose), one.task_group, cause]

@@ -224,6 +224,7 @@ def particular_requests(state, allocation):
         Asked("node.services", NODE_ID, {"SecretID": SECRET, "Services": [instance]}),
         Asked("services.list"),
         Asked("services.failing"),
+        Asked("jobs.failures"),
         Asked("operator.save_snapshot", query={"keyring": "true"}),
         Asked("history.list", without=("id",)),
         Asked("history.diff", query={"from_index": "9"}, without=("from", "from_index", "to", "to_index")),

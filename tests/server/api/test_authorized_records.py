@@ -5,7 +5,9 @@ import re
 from urllib.parse import unquote
 
 import pytest
+from msgspec.structs import replace
 
+from nodestate.fsm.state import State
 from nodestate.model.command import PurgeNodes, RegisterNodes, Registration
 from nodestate.model.node_id import node_key
 from nodestate.server.api.routes import ROUTES
@@ -706,3 +708,23 @@ async def test_a_blocking_read_of_a_job_named_like_scale_is_403_once_read_job_is
     await api.until(lambda: api.services.waiting_count == 1)
     guarded.apply(put_policies(**{"some-21": rules.replace('"read-job", ', "")}))
     assert (await asking).status == 403
+
+
+async def test_a_token_sees_only_the_failures_of_jobs_that_it_may_read(guarded):
+    state = guarded.api.replica.state()
+    failed = [
+        replace(one, client_status="failed") for one in state.allocations.values()
+    ]
+    for one in failed:
+        state.put(State.allocations, one)
+    ids = {
+        name: {one.id for one in failed if one.namespace == name}
+        for name in ("default", "team")
+    }
+    path = "/v1/jobs/failures"
+
+    of_team = await guarded.get(f"{path}?namespace=*", guarded.may(team=IN_TEAM))
+    of_default = await guarded.get(path, KINDS["management"])
+
+    assert set(of_team.json) == ids["team"] != set()
+    assert set(of_default.json) == ids["default"] != set()

@@ -101,6 +101,7 @@ EXPECTED = {
     (READ, "/v1/evaluation/:id/history"): "read-job",
     (READ, "/v1/deployment/:id/history"): "read-job",
     (READ, "/v1/jobs"): "list-jobs",
+    (READ, "/v1/jobs/failures"): "read-job",
     (WRITE, "/v1/jobs"): "submit-job",
     (WRITE, "/v1/jobs/parse"): "parse-job",
     (WRITE, "/v1/validate/job"): "read-job",

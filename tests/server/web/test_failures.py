@@ -164,6 +164,50 @@ def test_the_job_list_and_job_view_show_a_failures_cause_until_it_is_over(
     assert page.url.endswith(f"/{other.id}?type=stderr")
 
 
+@pytest.mark.parametrize("mend", ["revert", "rename"])
+def test_a_failed_canary_is_forgotten_when_the_job_no_longer_wants_it(
+    server, page, mend
+):
+    client, update = server.client, {"Canary": 1, "MinHealthyTime": 1}
+    client.agents.register_batch(make_fleet([0]))
+    client.jobs.register(job(count=2, Update=update, **NO_RETRY))
+    good = placed(server, 2)
+    report(server, good, "running", UP, DeploymentStatus={"Healthy": True})
+    until(lambda: client.jobs.read("web").stable)
+    client.jobs.register(job(count=2, command="bad", Update=update, **NO_RETRY))
+    canaries = [one for one in placed(server, 3) if one.version == 1]
+    report(server, canaries, "failed", GIVEN_UP)
+    client.jobs.register(job("other", **NO_RETRY))
+    others = [one for one in placed(server, 4) if one.job_id == "other"]
+    report(server, others, "failed", GIVEN_UP)
+    page.goto(f"{server.url}/ui/jobs")
+    expect(headline(page)).to_contain_text("have failing allocations")
+
+    if mend == "revert":
+        client.jobs.revert("web", 0)
+    else:
+        client.jobs.register(job(count=2, Name="renamed"))
+
+    expect(headline(page)).to_have_text("other has failing allocations")
+    expect(page.locator(".rows > a").last).to_contain_text("of 2 run")
+    page.reload()
+    expect(headline(page)).to_have_text("other has failing allocations")
+    visit(page, "/ui/")
+    concerns = page.get_by_label("Overview").get_by_role("link")
+    expect(concerns.filter(has_text="1 failed")).to_have_text([re.compile("other")])
+
+
+def test_every_failure_counts_on_a_server_that_cannot_tell_which_matter(server, page):
+    server.client.agents.register_batch(make_fleet([0]))
+    server.client.jobs.register(job(**NO_RETRY))
+    report(server, placed(server, 1), "failed", GIVEN_UP)
+    page.route("**/v1/jobs/failures?*", lambda route: route.fulfill(status=404))
+
+    page.goto(f"{server.url}/ui/jobs/web")
+
+    expect(why(page)).to_contain_text("1 allocation fails")
+
+
 def test_failure_details_are_fetched_only_for_jobs_in_the_viewport(server, page):
     server.client.agents.register_batch(make_fleet([0]))
     for number in range(40):

@@ -26,6 +26,8 @@ export const fleet = {
   healthVersion: 0,
   /** Rises with every change of an allocation or an evaluation. */
   workVersion: 0,
+  /** Rises when a job that has had a failure changes, or its allocations do; 0 until then. */
+  failuresVersion: 0,
   /** Rises with every change of a service. Views read the instances that they show. */
   servicesVersion: 0,
 };
@@ -35,12 +37,15 @@ const childrenByJob = new Map();
 const endedIds = new Set();
 /** What `workOf` has counted for a job, until one of its allocations changes. */
 const workByJob = new Map();
+const jobsWithFailures = new Set();
+/** The failed allocations that still matter, as the servers say; unset if they cannot. */
+let failedIds = new Set();
 
 export function clearFleet() {
   const { nodes, allocations, jobs, deployments, unplaced } = fleet;
   for (const table of [nodes, allocations, jobs, deployments, unplaced]) table.clear();
   const indexes = [allocationsByNode, allocationsByJob, childrenByJob, endedIds, workByJob];
-  for (const index of indexes) index.clear();
+  for (const index of [...indexes, jobsWithFailures]) index.clear();
   fleet.copyVersion++;
   fleet.layoutVersion++;
   fleet.workVersion++;
@@ -279,6 +284,7 @@ const CUT_SHORT = "Tasks were killed before their work was done";
 
 export const isLive = ({ status }) => status !== "complete" && !hasFailed({ status });
 export const hasFailed = ({ status }) => ["failed", "lost", "timed out"].includes(status);
+const isFailure = (allocation) => hasFailed(allocation) && allocation.status !== "lost";
 export const allocationsOn = (nodeId) => [...(allocationsByNode.get(nodeId) ?? [])];
 export const allocationsOf = (key) => [...(allocationsByJob.get(key) ?? [])];
 export const liveCountOn = (nodeId) => allocationsOn(nodeId).filter(isLive).length;
@@ -331,7 +337,8 @@ export function keepAllocation(allocation) {
   dropAllocation(allocation.id);
   fleet.allocations.set(allocation.id, allocation);
   for (const [index, key] of indexesOf(allocation)) addTo(index, key, allocation);
-  workByJob.delete(allocation.jobKey);
+  if (isFailure(allocation)) jobsWithFailures.add(allocation.jobKey);
+  recount(allocation.jobKey);
   addUse(allocation, 1);
   fleet.workVersion++;
   // Garbage collection is no event, so the page forgets ended allocations by itself.
@@ -345,7 +352,7 @@ function dropAllocation(id) {
   fleet.allocations.delete(id);
   endedIds.delete(id);
   for (const [index, key] of indexesOf(allocation)) removeFrom(index, key, allocation);
-  workByJob.delete(allocation.jobKey);
+  recount(allocation.jobKey);
   addUse(allocation, -1);
 }
 
@@ -399,7 +406,7 @@ export function keepJob(raw) {
   };
   removeFrom(childrenByJob, fleet.jobs.get(key)?.parentKey, key);
   fleet.jobs.set(key, job);
-  workByJob.delete(key);
+  recount(key);
   if (job.parentKey) addTo(childrenByJob, job.parentKey, key);
   if (raw.JobSummary) {
     const count = sum(Object.values(raw.JobSummary.Summary ?? {}), (group) => group.Queued);
@@ -409,7 +416,8 @@ export function keepJob(raw) {
 
 export function dropJob(key) {
   removeFrom(childrenByJob, fleet.jobs.get(key)?.parentKey, key);
-  for (const table of [fleet.jobs, fleet.deployments, fleet.unplaced, workByJob]) {
+  const { jobs, deployments, unplaced } = fleet;
+  for (const table of [jobs, deployments, unplaced, workByJob, jobsWithFailures]) {
     table.delete(key);
   }
 }
@@ -534,7 +542,7 @@ function whereNodesAreReady() {
 }
 
 /**
- * A job's allocations in counts; `failed` are those that have no replacement. `troubled`
+ * A job's allocations in counts; `failed` are those that it still misses. `troubled`
  * lists these and the ones that restart a task or are unhealthy, the newest first. A parent
  * has the work of its children, and the failures of its latest child. `outgoing` of the
  * running ones wait for a drain's copy, and for `doubled` of those the copy runs too.
@@ -555,18 +563,22 @@ export function workOf(job) {
   return workByJob.get(job.key);
 }
 
-// A restore from a longer log gives many allocations the same index.
-const isNewer = (one, other) =>
-  (one?.createIndex - other?.createIndex || one?.createdAt - other?.createdAt) > 0;
+function recount(key) {
+  workByJob.delete(key);
+  if (jobsWithFailures.has(key)) fleet.failuresVersion++;
+}
+
+export function keepFailedIds(ids) {
+  failedIds = ids && new Set(ids);
+  for (const key of jobsWithFailures) workByJob.delete(key);
+}
 
 function countWork(job) {
   const work = { running: 0, starting: 0, unknown: 0, failed: 0, complete: 0 };
-  // A replacement has the same name; those of system jobs differ only by their nodes.
-  const slotOf = ({ name, nodeId }) => (job.type.startsWith("sys") ? name + nodeId : name);
   const allocations = allocationsOf(job.key).filter(
     (one) => one.createIndex >= job.createIndex,
   );
-  const failures = new Map();
+  const failures = [];
   const unhealthy = [];
   for (const one of allocations) {
     if (!one.isWanted && !one.isCutShort) continue;
@@ -578,20 +590,16 @@ function countWork(job) {
     // As `Health.NEVER_HEALTHY` on the server. Failing checks have their own box.
     const isNeverHealthy = one.isHealthy === false && !one.checks;
     if (isLive(one) && (one.failure || isNeverHealthy)) unhealthy.push(one);
-    const isFailure = one.status === "failed" || one.status === "timed out";
-    if (isFailure && !isNewer(failures.get(slotOf(one)), one)) {
-      failures.set(slotOf(one), one);
-    }
+    if (isFailure(one) && (!failedIds || failedIds.has(one.id))) failures.push(one);
   }
-  for (const one of failures.size ? allocations : []) {
-    if (isNewer(one, failures.get(slotOf(one)))) failures.delete(slotOf(one));
-  }
-  const troubled = [...failures.values(), ...unhealthy].sort(
+  const troubled = [...failures, ...unhealthy].sort(
     (a, b) => b.createIndex - a.createIndex || a.slot - b.slot || (a.id < b.id ? -1 : 1),
   );
   const runs = (one) => one.isWanted && one.status === "running" && !one.isCanary;
+  // A copy has the same name; the allocations of a system job differ only by their nodes.
+  const slotOf = ({ name, nodeId }) => (job.type.startsWith("sys") ? name + nodeId : name);
   const moving = new Set(allocations.filter((x) => x.isOutgoing && runs(x)).map(slotOf));
   const isCopy = (one) => moving.has(one.name) && !one.isOutgoing && runs(one);
   const doubled = allocations.filter(isCopy).length;
-  return { ...work, failed: failures.size, troubled, outgoing: moving.size, doubled };
+  return { ...work, failed: failures.length, troubled, outgoing: moving.size, doubled };
 }

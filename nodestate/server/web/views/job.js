@@ -28,7 +28,7 @@ import { Children, DispatchForm, LaunchForm } from "./children.js";
 import { Deployment } from "./deployment.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
 import { Blank, Facts, Heading, Paged, Sign, Tabs, Unread, useRecord } from "./parts.js";
-import { failingText, useFailingServices } from "./overview.js";
+import { failingText, useCurrentFailures, useFailingServices } from "./overview.js";
 import { isFinishedChild, ScaleForm, StartForm } from "./rollout.js";
 import { JobServices } from "./services.js";
 import { actionsOf, hasShell, ShellButton, shellTasks } from "./shell-button.js";
@@ -90,6 +90,7 @@ export function JobPage() {
 function Job({ job: short, tab }) {
   const job = { ...short, path: `/v1/job/${encodeURIComponent(short.name)}` };
   const { record, error } = useRecord(job.path, { namespace: job.namespace }, job.index);
+  useCurrentFailures();
   const parent = fleet.jobs.get(job.parentKey);
   const trail = [
     ["Jobs", address(["jobs"])],

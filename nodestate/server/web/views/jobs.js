@@ -15,7 +15,7 @@ import {
 import { pause } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { editorLink, jobLink, route } from "../route.js";
-import { failingText, Overview, useFailingServices } from "./overview.js";
+import { failingText, Overview, useCurrentFailures, useFailingServices } from "./overview.js";
 import { Bar, Blank, Command, Filter, filterText, Paged, Sign } from "./parts.js";
 
 /** A shorter list needs no filter. */
@@ -83,6 +83,7 @@ function headline(jobs) {
 
 /** Jobs in trouble come first, stopped ones last. */
 export function JobRows({ jobs }) {
+  useCurrentFailures();
   const failing = useFailingServices("*");
   const all = jobs.toSorted((a, b) => a.isStopped - b.isStopped || byName(a, b));
   const ordered = new Set([

@@ -1,11 +1,12 @@
 // What stands beside a view while no record is open: what needs care, and what happens.
 import { byName, join, number, plural, some, when } from "../format.js";
-import { html } from "../html.js";
+import { html, useEffect } from "../html.js";
 import { awaitsPromotion } from "../live/deployments.js";
 import {
   fleet,
   GROUPINGS,
   isAiling,
+  keepFailedIds,
   listedJobs,
   liveCountOn,
   outageInEvents,
@@ -13,6 +14,7 @@ import {
   workOf,
 } from "../live/fleet.js";
 import { timeParameter } from "../live/past.js";
+import { redrawSoon } from "../live/redraw.js";
 import { holdsOn, rollsIn } from "../live/rolls.js";
 import { causeOf } from "../live/sentences.js";
 import { alarms, signOf } from "../live/servers.js";
@@ -71,6 +73,18 @@ export function useFailingServices(namespace) {
   return Map.groupBy(record, (one) => `${one.JobID}@${one.Namespace}`);
 }
 
+/** For every view that shows what `workOf` says of failures. */
+export function useCurrentFailures() {
+  const path = may.readJobs() && fleet.failuresVersion > 0 && "/v1/jobs/failures";
+  const { record, error } = useRecord(path, { namespace: "*" }, fleet.failuresVersion);
+  useEffect(() => {
+    // A server of the previous release lacks the route. Every failure counts there.
+    if (!record && error?.status !== 404) return;
+    keepFailedIds(record);
+    redrawSoon();
+  }, [record, error]);
+}
+
 export const failingText = (services) =>
   some(
     services.map((one) => `${plural(one.Count, "failing instance")} of ${one.ServiceName}`),
@@ -86,6 +100,7 @@ function useDownSince(nodes = []) {
 }
 
 function Care() {
+  useCurrentFailures();
   const failing = useFailingServices("*");
   const nodes = Object.groupBy(fleet.nodes.values(), (node) => node.state);
   const downSince = useDownSince(nodes.down);

@@ -27,10 +27,12 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.batch import DISPATCH_INFIX, PERIODIC_INFIX
 from nodestate.model.deployment import latest_of
 from nodestate.model.evaluation import Evaluation
+from nodestate.model.failures import current_failures, has_failed
 from nodestate.model.job import Job, JobKey
 from nodestate.model.job_diff import JobDiff
 from nodestate.model.outcome import JOB_NOT_FOUND
 from nodestate.model.stability import fallback_of
+from nodestate.model.steps import Steps, filtered
 from nodestate.model.text import NANOSECONDS, excerpt
 from nodestate.planning.job_diff import compare_jobs
 from nodestate.server.api import job_sources, request, views
@@ -63,7 +65,7 @@ from nodestate.server.api.shapes import (
 )
 from nodestate.server.api.view import seen_with
 from nodestate.server.api.views import JobRow
-from nodestate.server.calls.options import ReadOptions
+from nodestate.server.calls.options import ALL_NAMESPACES, ReadOptions
 from nodestate.server.calls.waiting import wait_until_fresh
 from nodestate.wire import ABSENT
 from nodestate.wire.work import (
@@ -232,13 +234,21 @@ async def list_job_allocations(call: HttpCall) -> Reply:
         call, options, current_index, job_allocations_key(key), job_key(key)
     )
     job = state.job(key)
-    listed: list[Allocation] = state.allocations_of(key)
-    if job is not None and not shows_all:
-        listed = [one for one in listed if one.job_create_index == job.create_index]
+    listed = (
+        state.allocations_of(key)
+        if job is None or shows_all
+        else _own_allocations(state, job)
+    )
     parts = await encode_parts(
         call.backend.clock, listed, call.backend.lists[views.ALLOCATIONS].entry
     )
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
+
+
+def _own_allocations(state: State, job: Job) -> list[Allocation]:
+    """Return a job's allocations, without those of a purged job with the same id."""
+    found = state.allocations_of(job.key)
+    return [one for one in found if one.job_create_index == job.create_index]
 
 
 async def list_job_evaluations(call: HttpCall) -> Reply:
@@ -325,6 +335,38 @@ async def list_jobs(call: HttpCall, node_pool: str = "") -> Reply:
         sees=seen_with(READ_JOB if node_pool else LIST_JOBS),
         encode=encode_with_meta if shows_meta else None,
     )
+
+
+async def list_current_failures(call: HttpCall) -> Reply:
+    """Answer `GET /v1/jobs/failures`."""
+    options = await begin_read(call)
+    namespace = request.read_namespace(call.query, may_be_all=True)
+    state, headers = await read(
+        call,
+        options,
+        lambda state: max(jobs_index(state), state.table_index(ALLOCATIONS)),
+        (JOBS,),
+        (ALLOCATIONS,),
+    )
+
+    def is_seen(one: str) -> bool:
+        return namespace in {one, ALL_NAMESPACES} and call.may(READ_JOB, one)
+
+    ids = await in_slices(_failed_ids(state, is_seen), call.backend.clock)
+    return call.json(ids, headers=headers)
+
+
+def _failed_ids(state: State, is_seen: Callable[[str], bool]) -> Steps[list[str]]:
+    # The state may change between steps, so the result may be newer than the answer's index.
+    failed = yield from filtered(has_failed, list(state.allocations.values()))
+    ids: list[str] = []
+    for key in sorted({one.job_key for one in failed}):
+        yield
+        job = state.job(key)
+        if job is not None and is_seen(job.namespace):
+            found = yield from current_failures(job, _own_allocations(state, job))
+            ids += (one.id for one in found)
+    return ids
 
 
 def _job_filter(call: HttpCall) -> Callable[[JobRow], bool] | None:

@@ -81,6 +81,18 @@ ROUTES: Final = (
         load=reads.load_jobs,
     ),
     Route(
+        READS,
+        "/v1/jobs/failures",
+        "jobs.failures",
+        reads.list_current_failures,
+        NAMESPACE_READ_JOB,
+        read_of(
+            "List the ids of failed allocations whose instances are still missing",
+            list[str],
+            NAMESPACES,
+        ),
+    ),
+    Route(
         WRITES,
         "/v1/jobs",
         "jobs.register",
