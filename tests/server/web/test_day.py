@@ -4,6 +4,7 @@ with our real agent.
 
 import re
 import sys
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +12,7 @@ from playwright.sync_api import expect
 
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
-from tests.agents.hosts import agent
+from tests.agents.hosts import agent, kill_all_in, script
 from tests.local.running import running_up
 from tests.server.web.conftest import DESKTOP
 from tests.server.web.driving import (
@@ -34,6 +35,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback"),
 ]
 
+PATIENT = {"heartbeat_grace_s": 600.0}
 READS_ALL = """
 namespace "default" {
   policy       = "read"
@@ -104,7 +106,7 @@ END
 
 @pytest.fixture(scope="module")
 def site(browser, tmp_path_factory):
-    settings = {"acl_enabled": True, "heartbeat_grace_s": 600.0}
+    settings = {"acl_enabled": True, **PATIENT}
     with running_cluster(settings=settings) as cluster:
         root = cluster.client.acl.bootstrap().secret_id
         data = tmp_path_factory.mktemp("n")
@@ -160,6 +162,49 @@ def test_a_pasted_job_fails_is_fixed_in_the_editor_and_opens_a_shell(
     expect(screen).to_contain_text(f"in-{name}")
     assert_accessible(page)
     press(page, "Hang up")
+
+
+def test_a_system_job_on_two_agents_is_well_once_it_leaves_out_the_failing_node(
+    page, tmp_path_factory
+):
+    folders = {name: tmp_path_factory.mktemp(name) for name in ("good", "bad")}
+    task = script('[ "$ON" = good ] && exec sleep 300; exit 3')
+    task |= {"Env": {"ON": "${node.unique.name}"}, "Resources": {"CPU": 20}}
+    group = {"Name": "main", "Tasks": [task]}
+    group |= {"RestartPolicy": {"Attempts": 0, "Mode": "fail"}}
+    job = {"ID": "logs", "Type": "system", "TaskGroups": [group]}
+    with ExitStack() as stack:
+        cluster = stack.enter_context(running_cluster(settings=PATIENT))
+        client = cluster.client
+        for name, folder in folders.items():
+            stack.callback(kill_all_in, folder)
+            stack.enter_context(
+                agent(folder, "-name", name, NODESTATE_ADDR=cluster.url)
+            )
+        until(lambda: [one.status for one in client.nodes.list()] == ["ready"] * 2)
+        client.jobs.register(job)
+
+        page.goto(f"{cluster.url}/ui/jobs")
+        row = page.locator(".rows > a")
+        expect(row).to_contain_text("exited with code 3")
+        expect(row).to_contain_text("1 of 2 run")
+
+        only_good = {
+            "LTarget": "${node.unique.name}",
+            "Operand": "=",
+            "RTarget": "good",
+        }
+        client.jobs.register(job | {"Constraints": [only_good]})
+        expect(row).to_contain_text("1 of 1 run")
+        expect(headline(page)).to_have_text("All work of 1 job has a place")
+
+        row.click()
+        press(page, "Stop…")
+        press(page, "Stop logs")
+        expect(main(page)).to_contain_text("Stopped. Nothing of it runs.")
+        press(page, "Start…")
+        press(page, "Start logs")
+        expect(main(page)).to_contain_text("1 allocation runs.")
 
 
 def test_a_token_that_only_reads_is_offered_no_change(site, page):
