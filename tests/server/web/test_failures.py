@@ -388,6 +388,22 @@ def test_an_allocation_shows_its_current_health_and_leaving_during_a_drain(
     expect(status).to_have_text("running, healthy, leaving")
 
 
+def test_an_allocation_that_waits_for_a_restart_is_not_called_healthy(server, page):
+    server.client.agents.register_batch(make_fleet([0]))
+    server.client.jobs.register(job())
+    (allocation,) = placed(server, 1)
+    well = {"DeploymentStatus": {"Healthy": True}}
+    report(server, [allocation], "running", UP, **well)
+    page.goto(f"{server.url}/ui/allocations/{allocation.id}")
+    expect(main(page)).to_contain_text("Running, healthy")
+
+    killed = tasks.restarting(tasks.terminated(UP, AT_NS, 137, 9), AT_NS, 10**9)
+    report(server, [allocation], "pending", killed, **well)
+
+    expect(main(page).get_by_text("Restarting", exact=True).first).to_be_visible()
+    expect(main(page)).not_to_contain_text("Restarting, healthy")
+
+
 def test_reported_health_shows_in_jobs_services_and_history(server, agent, page):
     server.client.jobs.register(job("api", count=0))
     server.client.jobs.register(job(count=3))

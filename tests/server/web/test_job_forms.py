@@ -314,7 +314,7 @@ def test_stop_says_that_work_on_a_disconnected_node_may_run_on(server, page):
         expect(main(page)).to_contain_text("1 allocation may run on")
 
 
-def test_a_finished_child_is_not_offered_to_be_scaled(server, page):
+def test_a_finished_child_is_offered_only_to_be_purged(server, page):
     client = server.client
     server.run_agents(1, speed=100)
     client.jobs.register(job() | {"Type": "batch", "ParameterizedJob": {}})
@@ -323,8 +323,12 @@ def test_a_finished_child_is_not_offered_to_be_scaled(server, page):
     page.goto(f"{server.url}/ui/jobs/{child}")
 
     expect(main(page)).to_contain_text("1 complete")
-    expect(page.get_by_role("button", name="Stop…")).to_be_visible()
-    expect(page.get_by_role("button", name="Scale…")).to_have_count(0)
+    expect(main(page).locator(".actions").get_by_role("button")).to_have_text(
+        ["Purge…"]
+    )
+    click(page, "button", "Purge…")
+    submit(page, f"Purge {child}")
+    until(lambda: [one.id for one in client.jobs.list()] == ["web"])
 
 
 def test_the_editor_keeps_line_ends_and_refuses_a_misspelt_variable(server, page):

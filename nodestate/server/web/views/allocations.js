@@ -102,11 +102,13 @@ export function statusOf(allocation) {
   // Its last reported health is from before its node fell silent.
   if (allocation.status === "unknown") return "unknown";
   const isRestarting = allocation.status === "pending" && allocation.failure?.restarts > 0;
+  // A deployment's verdict stays "healthy" while a task that has died waits for its restart.
+  const healthy = allocation.status === "running" && "healthy";
   return join([
     isRestarting ? "restarting" : allocation.status,
     allocation.checks === "recovering"
       ? "recovering"
-      : { true: "healthy", false: "unhealthy" }[allocation.isHealthy],
+      : { true: healthy, false: "unhealthy" }[allocation.isHealthy],
     allocation.isOutgoing && "leaving",
   ]);
 }

@@ -100,13 +100,14 @@ function Job({ job: short, tab }) {
   const words = [...TABS.keys()].slice(0, job.spawns ? 3 : undefined);
   const Part = TABS.get(tab);
   const mayChange = (...rights) =>
-    !job.isStopped && may.inNamespace(job.namespace, ...rights);
-  const isScalable = !job.spawns && !job.type.startsWith("sys") && !isFinishedChild(job);
+    !job.isStopped && !isFinishedChild(job) && may.inNamespace(job.namespace, ...rights);
+  const isScalable = !job.spawns && !job.type.startsWith("sys");
   // A start is tied to the record, which is read a moment after the event.
-  const mayIfStopped = (right) => record?.Stop && may.inNamespace(job.namespace, right);
+  const mayIfEnded = (right) =>
+    (record?.Stop || isFinishedChild(job)) && may.inNamespace(job.namespace, right);
   const actions = [
-    !job.parentKey && mayIfStopped("register-job") && START,
-    mayIfStopped("purge-job") && PURGE,
+    !job.parentKey && mayIfEnded("register-job") && START,
+    mayIfEnded("purge-job") && PURGE,
     job.spawns === "parameterized" && mayChange("dispatch-job") && DISPATCH,
     job.spawns === "periodic" &&
       mayChange("dispatch-job", "submit-job", "force-periodic-job") &&
@@ -404,11 +405,14 @@ function StopForm({ job, record, onClose }) {
     : `${plural(reached.length, "allocation")} will be stopped.`;
   const warning = outOfReachText(job);
   const options = { method: "DELETE", query: { namespace: job.namespace } };
+  const obstacle =
+    (record.Stop && `${job.name} was stopped meanwhile.`) ||
+    (isFinishedChild(job) && `${job.name} has finished meanwhile.`);
   return html`
     <${ActionForm}
       submit="Stop ${job.name}"
       consent=${join([String(record.JobModifyIndex), warning])}
-      obstacle=${record.Stop && `${job.name} was stopped meanwhile.`}
+      obstacle=${obstacle}
       reasonHint="replaced by the new shop"
       run=${(reason) => write(job.path, undefined, { ...options, reason })}
       done="${job.name} is stopping."
@@ -437,7 +441,7 @@ function PurgeForm({ job, record, onClose }) {
     <${ActionForm}
       submit="Purge ${job.name}"
       consent=${join([String(record.JobModifyIndex), warning])}
-      obstacle=${!record.Stop && `${job.name} was started meanwhile.`}
+      obstacle=${!record.Stop && !isFinishedChild(job) && `${job.name} was started meanwhile.`}
       reasonHint="no longer needed"
       run=${purge}
       done="${job.name} is purged."

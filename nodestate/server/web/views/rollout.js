@@ -19,7 +19,7 @@ const NOT_YET = "not until every server of the cluster runs a release";
 
 export const mayRevert = (job) =>
   may.inNamespace(job.namespace, "submit-job", "revert-job");
-/** A new version of such a job would run its finished work again. */
+/** A new version of such a job would run its finished work again, or hide its result. */
 export const isFinishedChild = (job) => Boolean(job.parentKey) && job.status === "dead";
 
 const groupIn = (version, name) => version.TaskGroups.find((one) => one.Name === name);
