@@ -198,6 +198,20 @@ async def test_the_page_of_another_server_learns_the_age_of_the_state(api):
     assert "X-Nomad-LastContact" in answer.headers["access-control-expose-headers"]
 
 
+@pytest.mark.parametrize(("age_s", "told_ms"), [(3.9, "0"), (7.0, "3000")])
+async def test_the_page_is_not_told_of_the_age_that_rare_heartbeats_explain(
+    make_api, age_s, told_ms
+):
+    api = await make_api(
+        raft_heartbeat_s=2.0, election_timeout_s_min=6.0, election_timeout_s_max=12.0
+    )
+    api.leadership.last_contact_s = age_s
+
+    answer = await api.get("/v1/status/leader?stale", FROM_PAGE)
+
+    assert answer.headers["x-nomad-lastcontact"] == told_ms
+
+
 async def test_nomads_ui_behind_the_same_proxy_may_write(api):
     headers = {**BELOW_UI, "Accept": "*/*", "Content-Type": "text/plain;charset=UTF-8"}
     body = {"Text": "web", "Context": "all"}

@@ -81,9 +81,12 @@ async def read_leader(call: HttpCall) -> Reply:
     options = call.read_options()
     if not options.is_stale:
         await call.wait_for_leader()
-    # Nomad sends no such headers here. The web page learns from them how old its data may be.
-    is_for_page = PAGE_HEADER in call.request.headers
-    contact = contact_lines(call.backend, options) if is_for_page else b""
+    contact = b""
+    if PAGE_HEADER in call.request.headers:
+        # Nomad sends no such headers here. The web page learns from them how old its data may be.
+        # A healthy follower's last contact is up to two heartbeats old, which is no cause to warn.
+        grace_s = 2 * call.backend.config.raft_heartbeat_s
+        contact = contact_lines(call.backend, options, grace_s=grace_s)
     return call.json(call.backend.leader_address(), headers=contact)
 
 
