@@ -382,6 +382,19 @@ def test_a_cancelled_form_tells_that_its_request_was_carried_out(server, page):
     expect(told).to_be_empty()
 
 
+def test_another_form_works_while_a_cancelled_request_is_under_way(server, page):
+    request, _ = cancel_a_purge_under_way(server, page)
+
+    click(page, "button", "Close…")
+    click(page, "button", "Close web1")
+
+    expect(page.get_by_role("status")).to_contain_text("web1 is ineligible.")
+    request.fulfill(status=503)
+    expect(page.get_by_role("status")).to_contain_text(
+        "Purge web1: Nothing was changed"
+    )
+
+
 def test_a_form_that_is_cancelled_between_its_writes_sends_no_further_one(server, page):
     server.client.agents.register_batch(make_fleet([0]))
     held = []

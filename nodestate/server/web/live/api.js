@@ -17,7 +17,7 @@ const JSON_TYPE = { "Content-Type": "application/json" };
 const FROM_PAGE = { "X-Nodestate-Page": "1" };
 const TOKEN_KEY = "nodestate.token";
 const OUTCOME_UNKNOWN = "No answer came. Check whether it was done before you try again.";
-const CANCELLED = "Nothing was changed, because a form was cancelled.";
+const CANCELLED = "Nothing was changed, because the form was cancelled.";
 
 /** The query of a read that a form decides by, or that must show a write just made. */
 export const CURRENT = { stale: null, consistent: "" };
@@ -163,27 +163,14 @@ export async function readList(path, query, convert = (raw) => raw) {
   return records;
 }
 
-/** `writes` is aborted for as long as `count` cancelled forms have not ended. */
-const cancelling = { count: 0, writes: new AbortController() };
-
-/**
- * Let no write send anything more: those that have begun, and those that begin before `ended`
- * settles, as after a read of the cancelled form. Requests that are under way are not aborted:
- * that would not undo them, and their answers tell what came of them.
- */
-export async function cancelWrites(ended) {
-  cancelling.count++;
-  cancelling.writes.abort();
-  // Only a request to an agent takes longer, and no write follows one.
-  await Promise.race([ended, sleep(ANSWER_MS_MAX)]).catch(() => {});
-  if (--cancelling.count === 0) cancelling.writes = new AbortController();
-}
-
 /**
  * Write at most once: the idempotency key makes it safe to retry through an election.
  * Returns the answer, or null if it has no body.
+ *
+ * Once the signal `cancelled` has aborted, nothing more is sent. A request that is under way
+ * is not aborted: that would not undo it, and its answer tells what came of it.
  */
-export async function write(path, body, { method = "PUT", query, reason } = {}) {
+export async function write(path, body, { method = "PUT", query, reason, cancelled } = {}) {
   const headers = {
     ...JSON_TYPE,
     // A retry must not use the token of somebody who has signed in meanwhile.
@@ -192,9 +179,8 @@ export async function write(path, body, { method = "PUT", query, reason } = {}) 
     ...(reason && { "X-Nodestate-Reason": encodeURIComponent(reason.toWellFormed()) }),
   };
   const deadline = Date.now() + WRITE_MS_MAX;
-  const { signal: cancelled } = cancelling.writes;
   let mayBeApplied = false;
-  while (!cancelled.aborted && Date.now() < deadline) {
+  while (!cancelled?.aborted && Date.now() < deadline) {
     try {
       const response = await request(path, query, {
         method,
@@ -214,7 +200,7 @@ export async function write(path, body, { method = "PUT", query, reason } = {}) 
     await sleep(WRITE_RETRY_MS);
   }
   if (mayBeApplied) throw new ApiError(504, OUTCOME_UNKNOWN);
-  if (cancelled.aborted) throw new Error(CANCELLED);
+  if (cancelled?.aborted) throw new Error(CANCELLED);
   throw new ApiError(503, "The servers take no writes at the moment. Nothing was changed.");
 }
 

@@ -1,6 +1,6 @@
 // Job files: reading the one that a version was run with, and from a file to a plan.
 // A file is `{text, variables, flags}`: HCL or JSON, a variable file, and values of `-var`.
-import { CURRENT, readUntil, sleep, write } from "./api.js";
+import { CURRENT, readUntil, sleep } from "./api.js";
 import { may } from "./session.js";
 
 const TRIES_MAX = 5;
@@ -224,7 +224,7 @@ export async function planVersion({ name, namespace }, version, counts) {
 }
 
 /** Write with a `body` that names the job's index or version, which must not have changed. */
-export async function writeUnlessChanged(path, body, namespace, reason) {
+export async function writeUnlessChanged(write, path, body, namespace, reason) {
   try {
     await write(path, body, { query: { namespace }, reason });
   } catch (error) {
@@ -236,17 +236,17 @@ export async function writeUnlessChanged(path, body, namespace, reason) {
 }
 
 /** Register a job, unless it has changed since it had the `index`; 0 is for a new job. */
-function register(job, namespace, index, submission, reason) {
+function register(write, job, namespace, index, submission, reason) {
   const body = {
     Job: job,
     EnforceIndex: true,
     JobModifyIndex: index,
     Submission: submission,
   };
-  return writeUnlessChanged("/v1/jobs", body, namespace, reason);
+  return writeUnlessChanged(write, "/v1/jobs", body, namespace, reason);
 }
 
-export function runPlan({ file, job, namespace, answer }, reason) {
+export function runPlan(write, { file, job, namespace, answer }, reason) {
   const submission = isJson(file.text)
     ? { Source: file.text, Format: "json" }
     : {
@@ -255,15 +255,15 @@ export function runPlan({ file, job, namespace, answer }, reason) {
         Variables: file.variables,
         VariableFlags: file.flags,
       };
-  return register(job, namespace, answer.JobModifyIndex, submission, reason);
+  return register(write, job, namespace, answer.JobModifyIndex, submission, reason);
 }
 
 /** Run a stopped job as it was, with its file, if it still has the `index`. */
-export async function startJob(name, namespace, index, reason) {
+export async function startJob(write, name, namespace, index, reason) {
   const current = await readJob(name, namespace);
   if (!current) throw new Error(`There is no job ${name} in ${namespace}.`);
   const kept = await readSubmission(current);
   const { Source, Format, Variables, VariableFlags } = kept ?? {};
   const submission = kept && { Source, Format, Variables, VariableFlags };
-  await register({ ...current, Stop: false }, namespace, index, submission, reason);
+  await register(write, { ...current, Stop: false }, namespace, index, submission, reason);
 }

@@ -1,7 +1,7 @@
 // Everything that changes the cluster goes through a form that first says what it does.
 import { when } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../html.js";
-import { cancelWrites, write } from "../live/api.js";
+import { write } from "../live/api.js";
 import { redraw } from "../live/redraw.js";
 import { Checkbox } from "./parts.js";
 
@@ -31,7 +31,7 @@ const explain = (error) =>
 
 export function Toast() {
   function undo() {
-    toast.undo().catch((error) => showToast({ text: explain(error) }));
+    toast.undo(write).catch((error) => showToast({ text: explain(error) }));
     showToast(null);
   }
   const buttons = [
@@ -56,15 +56,15 @@ function hasOnlyReported(record, cas, status) {
 }
 
 /**
- * Returns `change(node, action, body, options)`, which writes only if the node is as it was
- * when the form was last drawn, or as the form itself has left it. So a change either has
+ * Returns `change(write, node, action, body, options)`, which writes only if the node is as it
+ * was when the form was last drawn, or as the form itself has left it. So a change either has
  * reached the form's `consent`, or makes the servers refuse the write. Conditions do not count:
  * each renewal of one moves the node's index.
  */
 export function useNodeChange(nodes) {
   const drawn = new Map(nodes.map(({ id, index, status }) => [id, { index, status }]));
   const written = useRef(new Map()).current;
-  return async function change({ id }, action, body, options) {
+  return async function change(write, { id }, action, body, options) {
     const { index, status } = drawn.get(id);
     const path = `/v1/node/${id}/${action}`;
     let cas = Math.max(index, written.get(id) ?? 0);
@@ -119,7 +119,7 @@ export function Actions({ actions, children, ...props }) {
 }
 
 /**
- * `run(reason)` makes the change, and `done` is said afterwards. A reason is asked for
+ * `run(reason, write)` makes the change, and `done` is said afterwards. A reason is asked for
  * if there is a `reasonHint`. The focus starts in the first field, else on Cancel.
  *
  * `consent` is a text that sums up what the form says will happen. When it changes, the form
@@ -129,12 +129,12 @@ export function Actions({ actions, children, ...props }) {
  *
  * An `obstacle` says why the action is not possible now, and the form cannot be submitted.
  *
- * After Cancel, `write` sends nothing more, so `run` need not know of it.
+ * After Cancel, the `write` that `run` was given sends nothing more, so `run` must use no other.
  */
 export function ActionForm(props) {
   const { submit, consent, choices, reasonHint, run, done, undo, onClose, children } = props;
   const form = useRef();
-  /** `{ended, isCancelled}` while `run` runs. */
+  /** What Cancel aborts while `run` runs. */
   const running = useRef(null);
   const [isBusy, setBusy] = useState(false);
   const [problem, setProblem] = useState("");
@@ -165,17 +165,18 @@ export function ActionForm(props) {
     setBusy(true);
     setProblem("");
     const reason = form.current.elements.reason?.value.trim();
-    const own = (running.current = { ended: (async () => run(reason))() });
+    running.current = new AbortController();
+    const { signal: cancelled } = running.current;
     try {
-      await own.ended;
+      await run(reason, (path, body, options) => write(path, body, { ...options, cancelled }));
       // After Cancel, `onClose` would close the next form that was opened.
-      if (form.current || !own.isCancelled) onClose();
-      if (own.isCancelled) tellCancelled(`Too late to cancel. ${done || "It is done."}`, undo);
+      if (form.current || !cancelled.aborted) onClose();
+      if (cancelled.aborted) tellCancelled(`Too late to cancel. ${done || "It is done."}`, undo);
       else if (done) showToast({ text: done, undo });
     } catch (error) {
       setProblem(explain(error));
       setBusy(false);
-      if (own.isCancelled) tellCancelled(explain(error));
+      if (cancelled.aborted) tellCancelled(explain(error));
       else if (!form.current) showToast({ text: explain(error) });
     }
     running.current = null;
@@ -187,8 +188,7 @@ export function ActionForm(props) {
 
   function cancel() {
     if (running.current) {
-      running.current.isCancelled = true;
-      cancelWrites(running.current.ended);
+      running.current.abort();
       tellCancelled(UNDER_WAY);
     }
     onClose();

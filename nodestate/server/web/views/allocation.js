@@ -2,7 +2,7 @@
 import { bytes, capitalize, join, number } from "../format.js";
 import { html, useEffect, useState } from "../html.js";
 import { lazy } from "../lazy.js";
-import { tellAgent, write } from "../live/api.js";
+import { tellAgent } from "../live/api.js";
 import {
   ALLOCATION_FIELDS,
   fleet,
@@ -335,7 +335,7 @@ function ReplaceForm({ record, onClose }) {
       consent=${join([effect, warning])}
       obstacle=${endedText(record)}
       reasonHint="it hangs"
-      run=${(reason) => write(`/v1/allocation/${record.ID}/stop`, undefined, { reason })}
+      run=${(reason, write) => write(`/v1/allocation/${record.ID}/stop`, undefined, { reason })}
       done="${record.Name} is stopping."
       onClose=${onClose}
     >

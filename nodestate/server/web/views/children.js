@@ -1,7 +1,6 @@
 // Periodic and parameterized jobs: their children, and making another.
 import { bytes, plural, when } from "../format.js";
 import { html, useEffect, useState } from "../html.js";
-import { write } from "../live/api.js";
 import { childrenOf, newestFirst, unplacedCount, workOf } from "../live/fleet.js";
 import { jobLink } from "../route.js";
 import { ActionForm } from "./actions.js";
@@ -85,7 +84,7 @@ export function LaunchForm({ job, record, onClose }) {
       consent=${String(record.JobModifyIndex)}
       obstacle=${obstacle}
       reasonHint="last night's run failed"
-      run=${(reason) => write(`${job.path}/periodic/force`, undefined, { ...options, reason })}
+      run=${(reason, write) => write(`${job.path}/periodic/force`, undefined, { ...options, reason })}
       done="${job.name} is launched."
       onClose=${onClose}
     >
@@ -109,7 +108,7 @@ export function DispatchForm({ job, record, onClose }) {
     (record.Stop && `${job.name} was stopped meanwhile.`) ||
     (!record.ParameterizedJob && `${job.name} is no longer parameterized.`);
 
-  async function dispatch() {
+  async function dispatch(_reason, write) {
     // The job may have changed since the user typed: send only the fields that are shown.
     const payload = rule === "forbidden" ? new Blob() : (file ?? new Blob([text]));
     const keys = [...(required ?? []), ...(optional ?? [])].filter((key) => meta.get(key));

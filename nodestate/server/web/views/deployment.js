@@ -1,7 +1,7 @@
 // A job's latest deployment: how far each group is, and promoting, pausing or failing it.
 import { join, number } from "../format.js";
 import { html, useState } from "../html.js";
-import { CURRENT, read, write } from "../live/api.js";
+import { CURRENT, read } from "../live/api.js";
 import { groupsOf, hasCanaries, isActive } from "../live/deployments.js";
 import { fleet } from "../live/fleet.js";
 import { JOB_CHANGED } from "../live/jobfiles.js";
@@ -81,7 +81,7 @@ function groupProgress([name, group]) {
   `;
 }
 
-const change = ({ ID: id, Namespace: namespace }, verb, reason, body) =>
+const change = (write, { ID: id, Namespace: namespace }, verb, reason, body) =>
   write(`/v1/deployment/${verb}/${id}`, body && { DeploymentID: id, ...body }, {
     query: { namespace },
     reason,
@@ -101,7 +101,7 @@ function PromoteForm({ deployment, onClose }) {
       consent=${effect}
       obstacle=${endedText(deployment) || unpromotableText(deployment)}
       reasonHint="the canary looks fine"
-      run=${(reason) => change(deployment, "promote", reason, { All: true })}
+      run=${(reason, write) => change(write, deployment, "promote", reason, { All: true })}
       done="The canaries are promoted."
       onClose=${onClose}
     >
@@ -118,7 +118,7 @@ function PauseForm({ deployment, onClose }) {
       submit="${pauses ? "Pause" : "Resume"} the deployment"
       obstacle=${endedText(deployment)}
       reasonHint="waiting for the database"
-      run=${(reason) => change(deployment, "pause", reason, { Pause: pauses })}
+      run=${(reason, write) => change(write, deployment, "pause", reason, { Pause: pauses })}
       done="The deployment ${pauses ? "is paused" : "goes on"}."
       onClose=${onClose}
     >
@@ -149,14 +149,14 @@ function FailForm({ deployment, onClose }) {
   let effect = failureText(deployment, record);
   if (error) effect = "The job goes back to its latest stable version, if it has one.";
   else if (reverts && !record) effect = null;
-  async function fail(reason) {
+  async function fail(reason, write) {
     // No event tells that a version was marked stable or not by hand, so look once more.
     const current = record && (await read(path, { namespace, ...CURRENT }));
     if (current && failureText(deployment, current) !== effect) {
       setRereads(rereads + 1);
       throw new Error(JOB_CHANGED);
     }
-    await change(deployment, "fail", reason);
+    await change(write, deployment, "fail", reason);
   }
   return html`
     <${ActionForm}

@@ -178,7 +178,7 @@ export function DrainForm({ node, onClose }) {
       consent=${consent && `${node.status} ${consent}`}
       obstacle=${node.isDraining && "It is draining already."}
       reasonHint="kernel upgrade"
-      run=${(reason) => change(node, "drain", { DrainSpec: spec, Reason: reason })}
+      run=${(reason, write) => change(write, node, "drain", { DrainSpec: spec, Reason: reason })}
       done="${node.name} began to drain."
       onClose=${onClose}
     >
@@ -264,7 +264,7 @@ export function StopDrainForm({ node, record, onClose }) {
       choices=${choice}
       obstacle=${!node.isDraining && "Its drain is over."}
       reasonHint="upgrade postponed"
-      run=${(reason) => change(node, "drain", { MarkEligible: opens, Reason: reason })}
+      run=${(reason, write) => change(write, node, "drain", { MarkEligible: opens, Reason: reason })}
       done="${node.name} ${effect}."
       onClose=${onClose}
     >

@@ -136,9 +136,9 @@ function Draft({ draft }) {
         throw error;
       }
     });
-  async function run(reason) {
+  async function run(reason, write) {
     try {
-      await runPlan(plan, reason);
+      await runPlan(write, plan, reason);
     } catch (error) {
       if (!error.isConflict) throw error;
       throw new Error(`${error.message} Plan again.`);

@@ -1,7 +1,6 @@
 // A node's conditions and devices, and the rules that close unhealthy nodes.
 import { capitalize, join, number, plural, span, when } from "../format.js";
 import { html } from "../html.js";
-import { write } from "../live/api.js";
 import { may } from "../live/session.js";
 import { jobLink, link, nodeLink } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
@@ -171,7 +170,7 @@ function ResumeForm({ status, onClose }) {
       submit="Resume ${rule.Name}"
       consent="${cas} ${unhealthy}"
       reasonHint="the check is right"
-      run=${(reason) => write(`${pathOf(rule.Name)}/resume`, undefined, { reason, query: { cas } })}
+      run=${(reason, write) => write(`${pathOf(rule.Name)}/resume`, undefined, { reason, query: { cas } })}
       done="The rule ${rule.Name} acts again."
       onClose=${onClose}
     >

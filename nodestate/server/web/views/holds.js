@@ -121,11 +121,11 @@ export function HoldForm({ node, onClose }) {
   const [drains, setDrains] = useState(false);
   const [spec, drainFields] = useDrainSpec();
   const [warning, preview, drainConsent] = usePreview(node, drains ? spec : null);
-  function hold(reason) {
+  function hold(reason, write) {
     const until =
       end === "a time" ? endAt : HOURS[end] && Date.now() + HOURS[end] * 3600_000;
     const body = { Reason: reason, ...(until && { Until: new Date(until) }) };
-    return change(node, pathOf(owner), { ...body, ...(drains && { Drain: spec }) });
+    return change(write, node, pathOf(owner), { ...body, ...(drains && { Drain: spec }) });
   }
   const isOver = end === "a time" && endAt > 0 && endAt <= Date.now();
   const replaced = node.holds.find((one) => one.Owner === owner);
@@ -177,7 +177,7 @@ function ReleaseForm({ node, hold, onClose }) {
       submit="Release the hold of ${holderOf(hold)}"
       consent="${heldBy([hold])} ${effect}"
       reasonHint="cable replaced"
-      run=${(reason) => change(node, pathOf(hold.Owner), undefined, { method: "DELETE", reason })}
+      run=${(reason, write) => change(write, node, pathOf(hold.Owner), undefined, { method: "DELETE", reason })}
       done="The hold of ${holderOf(hold)} is released."
       onClose=${onClose}
     >

@@ -2,7 +2,7 @@
 import { capitalize, join, number, plural, shortId, when } from "../format.js";
 import { html, useMemo } from "../html.js";
 import { lazy } from "../lazy.js";
-import { CURRENT, read, write } from "../live/api.js";
+import { CURRENT, read } from "../live/api.js";
 import { isActive } from "../live/deployments.js";
 import {
   allocationsOf,
@@ -414,7 +414,7 @@ function StopForm({ job, record, onClose }) {
       consent=${join([String(record.JobModifyIndex), warning])}
       obstacle=${obstacle}
       reasonHint="replaced by the new shop"
-      run=${(reason) => write(job.path, undefined, { ...options, reason })}
+      run=${(reason, write) => write(job.path, undefined, { ...options, reason })}
       done="${job.name} is stopping."
       onClose=${onClose}
     >
@@ -427,7 +427,7 @@ function StopForm({ job, record, onClose }) {
 function PurgeForm({ job, record, onClose }) {
   const warning = outOfReachText(job);
   const query = { namespace: job.namespace };
-  async function purge(reason) {
+  async function purge(reason, write) {
     const { pathname } = location;
     // A purge takes no index, so look once more.
     const current = await read(job.path, { ...query, ...CURRENT });

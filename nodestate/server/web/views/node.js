@@ -299,7 +299,8 @@ function ExternalFacts({ record }) {
 
 function CloseForm({ node, onClose }) {
   const change = useNodeChange([node]);
-  const set = (Eligibility, Reason) => change(node, "eligibility", { Eligibility, Reason });
+  const set = (write, Eligibility, Reason) =>
+    change(write, node, "eligibility", { Eligibility, Reason });
   let effect = ": no new work comes, and what runs here stays";
   if (node.state === "down") effect = ": if it comes back, it gets no new work";
   return html`
@@ -308,8 +309,8 @@ function CloseForm({ node, onClose }) {
       consent=""
       obstacle=${!node.isOpen && "It is closed already, so your reason would not be kept. A hold keeps a reason of its own."}
       reasonHint="disk swap, ticket 4127"
-      run=${(reason) => set("ineligible", reason)}
-      undo=${() => set("eligible")}
+      run=${(reason, write) => set(write, "ineligible", reason)}
+      undo=${(write) => set(write, "eligible")}
       done="${node.name} ${node.isExternal ? "is ineligible" : "takes no new work"}."
       onClose=${onClose}
     >
@@ -332,7 +333,7 @@ function OpenForm({ node, onClose }) {
       consent=""
       obstacle=${whyNotOpened(node)}
       reasonHint="disk replaced"
-      run=${(reason) => change(node, "eligibility", { Eligibility: "eligible", Reason: reason })}
+      run=${(reason, write) => change(write, node, "eligibility", { Eligibility: "eligible", Reason: reason })}
       done="${node.name} is eligible."
       onClose=${onClose}
     >
@@ -391,7 +392,7 @@ function PurgeForm({ node, onClose }) {
       consent=${consent === null ? null : `${node.status} ${consent}`}
       obstacle=${whyNotPurged(node)}
       reasonHint="decommissioned"
-      run=${(reason) => change(node, "purge", { Reason: reason })}
+      run=${(reason, write) => change(write, node, "purge", { Reason: reason })}
       done="${node.name} is purged."
       onClose=${onClose}
     >

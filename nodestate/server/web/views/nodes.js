@@ -219,7 +219,7 @@ function ManyForm({ verb, done, batch, steps, consent, choices, children, ...pro
   const { targets, leftOut, progress, written, setWritten } = batch;
   const change = useNodeChange(targets);
   const stepsDoneOn = (node) => progress.stepsDone.get(node) ?? 0;
-  async function run(reason) {
+  async function run(reason, write) {
     // All are told: of the writes that run at once, any may have an unknown outcome.
     const failures = [];
     progress.writing = targets;
@@ -229,7 +229,7 @@ function ManyForm({ verb, done, batch, steps, consent, choices, children, ...pro
         while (queue.length && !failures.length) {
           const node = queue.shift();
           try {
-            await step(change, node, reason);
+            await step(change.bind(null, write), node, reason);
             progress.stepsDone.set(node, position + 1);
             setWritten((count) => count + 1);
           } catch (error) {

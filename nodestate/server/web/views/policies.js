@@ -1,7 +1,7 @@
 // ACL policies, and who has them. A client token sees only its own.
 import { compareText, join, plural, some } from "../format.js";
 import { html, useState } from "../html.js";
-import { CURRENT, read, write } from "../live/api.js";
+import { CURRENT, read } from "../live/api.js";
 import { may } from "../live/session.js";
 import { go, route } from "../route.js";
 import { AccessPage, policyLink, tokenLink } from "./access-page.js";
@@ -160,7 +160,7 @@ function PolicyForm({ onClose }) {
   const [reads, setReads] = useState(0);
   const holders = useHolders(policy.Name, reads);
   const users = holders && usersOf(policy, holders);
-  async function create(reason) {
+  async function create(reason, write) {
     // The API has no "create only": a write replaces the policy of that name.
     const isTaken = await read(apiPath(policy.Name), CURRENT).catch((error) => {
       if (error.status !== 404) throw error;
@@ -213,7 +213,7 @@ function DeleteForm({ policy, holders, onChange, onClose }) {
   if (!policy || !holders) return null; // somebody else was quicker
   const { Name: name } = policy;
   const consent = consentOf(policy, holders);
-  async function remove(reason) {
+  async function remove(reason, write) {
     try {
       const now = await read(apiPath(name), CURRENT);
       if (consentOf(now, await readHolders(name)) !== consent) {

@@ -63,7 +63,7 @@ function lostCountTexts(record, version, counts) {
   });
 }
 
-async function revert(job, record, version, counts, reason) {
+async function revert(write, job, record, version, counts, reason) {
   const body = {
     JobID: job.name,
     JobVersion: version.Version,
@@ -71,7 +71,7 @@ async function revert(job, record, version, counts, reason) {
     EnforcePriorVersion: record.Version,
   };
   try {
-    await writeUnlessChanged(`${job.path}/revert`, body, job.namespace, reason);
+    await writeUnlessChanged(write, `${job.path}/revert`, body, job.namespace, reason);
   } catch (error) {
     if (!error.message.includes(NOT_YET)) throw error;
     throw new Error(
@@ -180,9 +180,9 @@ function PlannedForm(props) {
   const { job, record, version, counts, choices, obstacle, run, children, ...form } = props;
   const plan = usePlan({ job, record, version, counts, choices });
   const fault = obstacle || plan?.error?.message;
-  function runPlanned(reason) {
+  function runPlanned(reason, write) {
     if (!plan.isCurrent) throw new Error(JOB_CHANGED);
-    return run(reason);
+    return run(reason, write);
   }
   let content = html`<p class="dim">Asking the servers…</p>`;
   if (plan?.answer) {
@@ -206,10 +206,10 @@ function PlannedForm(props) {
 export function StartForm({ job, record, onClose }) {
   const { version, picked, field } = useVersionChoice(job, record);
   const { counts, dropped, boxes } = useKeptCounts(record, version);
-  const start = (reason) =>
+  const start = (reason, write) =>
     version === record
-      ? startJob(job.name, job.namespace, record.JobModifyIndex, reason)
-      : revert(job, record, version, counts, reason);
+      ? startJob(write, job.name, job.namespace, record.JobModifyIndex, reason)
+      : revert(write, job, record, version, counts, reason);
   return html`
     <${PlannedForm}
       ...${{ job, record, version, counts, onClose }}
@@ -237,15 +237,15 @@ export function ScaleForm({ job, record, onClose }) {
     setName(chosen);
     setCount(String(groupIn(record, chosen).Count));
   }
-  function scale(reason) {
-    if (version !== record) return revert(job, record, version, counts, reason);
+  function scale(reason, write) {
+    if (version !== record) return revert(write, job, record, version, counts, reason);
     const body = {
       Target: { Group: name },
       Count: Number(count),
       // From an outdated count, what looks like a step up may stop allocations.
       JobModifyIndex: record.JobModifyIndex,
     };
-    return writeUnlessChanged(`${job.path}/scale`, body, job.namespace, reason);
+    return writeUnlessChanged(write, `${job.path}/scale`, body, job.namespace, reason);
   }
   const obstacle =
     (record.Stop && `${job.name} was stopped meanwhile.`) ||
@@ -306,7 +306,7 @@ export function RevertForm({ job, record, earlier, onClose }) {
       obstacle=${isFinishedChild(job) && `${job.name} has finished meanwhile.`}
       submit="Revert to version ${earlier.Version}"
       reasonHint="errors after the release"
-      run=${(reason) => revert(job, record, earlier, counts, reason)}
+      run=${(reason, write) => revert(write, job, record, earlier, counts, reason)}
       done="${job.name} goes back to version ${earlier.Version}."
     >
       <p>${join(effect, " ")}</p>

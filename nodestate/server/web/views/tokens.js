@@ -3,7 +3,7 @@
 import { byName, join, plural, shortId, span, when } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../html.js";
 import { useStyle } from "../lazy.js";
-import { CURRENT, read, write } from "../live/api.js";
+import { CURRENT, read } from "../live/api.js";
 import { may, session, signIn } from "../live/session.js";
 import { go, route } from "../route.js";
 import { AccessPage, policyLink, tokenLink } from "./access-page.js";
@@ -235,7 +235,7 @@ function TokenForm({ onMade, onChange, onClose }) {
   const goneOf = (noun) => fields[noun].filter((name) => !ticked[noun].includes(name));
   const gone = join([...goneOf("policies"), ...goneOf("roles")]);
 
-  async function create(reason) {
+  async function create(reason, write) {
     if (isClient && !ticked.policies.length && !ticked.roles.length) {
       throw new Error("A client token needs a policy or a role.");
     }
@@ -316,7 +316,7 @@ function DeleteForm({ token, tokens, onChange, onClose }) {
   if (!token) return null; // somebody else was quicker
   const warnings = warningsOf(token.id, tokens);
   const consent = consentOf(token.id, tokens);
-  async function remove(reason) {
+  async function remove(reason, write) {
     try {
       const now = consentOf(token.id, (await readNow("tokens")).map(toToken));
       if (now !== consent) throw new Error(CHANGED_MEANWHILE);

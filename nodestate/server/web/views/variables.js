@@ -3,7 +3,7 @@
 import { byName, join, plural, when } from "../format.js";
 import { html, useRef, useState } from "../html.js";
 import { asInTextArea, withEdit } from "../line-ends.js";
-import { CURRENT, write } from "../live/api.js";
+import { CURRENT } from "../live/api.js";
 import { may, session } from "../live/session.js";
 import { address, go, route, splitKey, variableLink } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
@@ -265,7 +265,7 @@ function OpenForm({ path, namespace, onClose }) {
 }
 
 /** Write with compare-and-set. The answer to a conflict has the values: it is not shown. */
-async function change({ path, namespace }, cas, method, body, reason, onChange) {
+async function change(write, { path, namespace }, cas, method, body, reason, onChange) {
   try {
     await write(apiPath(path), body, {
       method,
@@ -331,14 +331,14 @@ function VariableForm({ path, namespace, record, error, onChange, onClose }) {
       ? "Somebody has deleted it since you began. Saving creates it again."
       : clashOf(itemMap(opened), stored, items);
 
-  async function save(reason) {
+  async function save(reason, write) {
     const names = items.map((item) => item.name);
     const twice = names.find((name, position) => names.indexOf(name) < position);
     if (twice) throw new Error(`The key “${twice}” is there twice.`);
     const body = {
       Items: Object.fromEntries(items.map(({ name, value }) => [name, value])),
     };
-    await change(place, cas, "PUT", body, reason, onChange);
+    await change(write, place, cas, "PUT", body, reason, onChange);
     markSaved();
     if (!opened) go(variableLink(place.path, place.namespace));
   }
@@ -412,8 +412,8 @@ function DeleteForm({ path, namespace, record, error, onChange, onClose }) {
   const obstacle =
     error?.status === 404 ? "Somebody has deleted it already." : record?.Lock && LOCKED;
   const keys = Object.keys(record?.Items ?? {});
-  async function remove(reason) {
-    await change({ path, namespace }, cas, "DELETE", undefined, reason, onChange);
+  async function remove(reason, write) {
+    await change(write, { path, namespace }, cas, "DELETE", undefined, reason, onChange);
     go(folderLink(path.split("/").slice(0, -1)));
   }
   return html`
