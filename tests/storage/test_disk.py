@@ -329,7 +329,11 @@ async def test_each_kind_of_write_frees_space_and_retries_on_a_full_disk(
     def fill():
         monkeypatch.setattr(os, "pwrite", fail)
 
-    disk = SystemDisk(tmp_path, monkeypatch.undo)
+    class Freeing(SystemDisk):
+        def _remove_events(self):
+            monkeypatch.undo()
+
+    disk = Freeing(tmp_path)
     disk.lock()
     fill()
     segment = await disk.prepare_file("segment", 4)

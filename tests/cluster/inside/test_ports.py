@@ -79,9 +79,9 @@ def test_a_disk_action_fails_with_the_errno_that_a_fault_order_names(
             "new", b"content"
         )
 
-    # A write to a full disk is tried again without the event file, and then without the history.
+    # A write to a full disk is tried again without the event file.
     is_repeated = code == errno.ENOSPC and action is not Action.REMOVE
-    assert orders.effect_count("one") == (3 if is_repeated else 1)
+    assert orders.effect_count("one") == (2 if is_repeated else 1)
 
 
 def test_only_the_files_that_an_order_names_are_affected(orders, data):

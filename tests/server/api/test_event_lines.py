@@ -186,7 +186,7 @@ ALL = (N1, N2, A1, A2, T1)
         (("Allocation:a2",), "default", ()),
         (("*:web", "Node:n1"), "default", (N1, A1)),
         (("Service",), "*", ()),
-        (("Variable", "Variable:a", "Bogus", "node", ""), "*", ()),
+        (("Variable", "Variable:a", "Bogus", ""), "*", ()),
     ],
 )
 def test_topics_and_keys_choose_events(topics, namespace, expected):

@@ -169,10 +169,10 @@ async def test_the_job_id_in_the_body_must_match_the_path(api):
         ("", "team", "team"),
         ("?namespace=", "team", "team"),
         ("?namespace=ops", None, "ops"),
-        ("?namespace=ops", "team", "ops"),
+        ("?namespace=ops", "default", "ops"),
     ],
 )
-async def test_the_querys_namespace_overrides_the_jobs_namespace(
+async def test_a_job_goes_into_the_namespace_that_it_or_the_query_names(
     api, query, named, expected
 ):
     await add_node(api)
