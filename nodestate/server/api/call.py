@@ -655,13 +655,10 @@ def read_headers(call: HttpCall, options: ReadOptions, index: int) -> bytes:
     return _INDEX_LINE % call.index_of(index) + contact_lines(call.backend, options)
 
 
-def contact_lines(
-    backend: HttpBackend, options: ReadOptions, *, grace_s: float = 0.0
-) -> bytes:
+def contact_lines(backend: HttpBackend, options: ReadOptions) -> bytes:
     """Return the headers that say whether a leader is known, and when it was last heard from.
 
     A consistent read is as fresh as a read on the leader, so it gets the leader's values.
-    The first `grace_s` since the last contact are not counted.
     """
     if options.is_consistent:
         return _LEADER_KNOWN_NOW
@@ -670,11 +667,7 @@ def contact_lines(
     if contact_s == 0.0 and status.leader_id is not None:
         return _LEADER_KNOWN_NOW
     known = b"false" if status.leader_id is None else b"true"
-    contact_ms = (
-        NEVER_HEARD_MS
-        if contact_s is None
-        else int(max(0.0, contact_s - grace_s) * 1000)
-    )
+    contact_ms = NEVER_HEARD_MS if contact_s is None else int(contact_s * 1000)
     return b"X-Nomad-KnownLeader: %b\r\nX-Nomad-LastContact: %d\r\n" % (
         known,
         contact_ms,

@@ -16,7 +16,7 @@ from multidict import istr
 
 from nodestate import jobspec
 from nodestate.config.settings import is_loopback
-from nodestate.server.api.call import HttpBackend, problem_reply
+from nodestate.server.api.call import NEVER_HEARD_MS, HttpBackend, problem_reply
 from nodestate.server.api.problems import wrong_method
 from nodestate.server.api.replies import TEXT_TYPE, Body, Reply
 from nodestate.wire.problems import Problem
@@ -72,6 +72,16 @@ _FILES: Final = {
 }
 """The page's files by URL path, so that no request names a disk path. They are read at the start,
 because an upgrade replaces them while the server runs."""
+
+
+def state_age_ms(backend: HttpBackend) -> int:
+    """Return how far this server may be behind its leader, so that the page can mark old data."""
+    contact_s = backend.leadership.status().last_contact_s
+    if contact_s is None:
+        return NEVER_HEARD_MS
+    # A healthy follower's last contact is up to two heartbeats old, which is no cause to warn.
+    grace_s = 2 * backend.config.raft_heartbeat_s
+    return int(max(0.0, contact_s - grace_s) * 1000)
 
 
 def lacks_page_header(request: web.BaseRequest) -> bool:

@@ -124,7 +124,7 @@ function Notice() {
   `;
   if (isCutOff()) return notUpdated(session.lostAt, session.problem || "no server answers");
   if (isOverdue() && !isLeaderless()) {
-    return notUpdated(confirmedAt, "the server does not answer, or lags behind its leader");
+    return notUpdated(confirmedAt(), "the server does not answer, or lags behind its leader");
   }
   const lacksJobs =
     session.phase === "live" && route.section === "clients" && !may.readJobs();

@@ -397,6 +397,18 @@ async def test_stream_heartbeats_come_within_30_seconds_even_between_events(api)
             assert await stream.raw_line() == b"{}"
 
 
+async def test_the_pages_stream_tells_the_age_of_the_state_each_second(make_api):
+    api = await make_api(raft_heartbeat_s=0.05)
+    from_page = {"X-Nodestate-Page": "1"}
+    async with streaming(api, f"{TOPIC}&stale", from_page) as stream:
+        assert await stream.line() == {"AgeMs": 0}
+
+        api.leadership.last_contact_s = 4.1
+        await api.clock.step(1.1)
+
+        assert await stream.line() == {"AgeMs": pytest.approx(4000, abs=1)}
+
+
 async def test_a_stream_reports_a_restore_as_a_gap_and_goes_on(api):
     index = (await api.register()).index
     async with streaming(api, f"{TOPIC}&index={index}") as stream:

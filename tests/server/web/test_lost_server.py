@@ -103,3 +103,27 @@ def test_a_paused_server_is_noticed_within_five_seconds(cluster, follower, own_p
         page.clock.run_for(500)
 
         expect(headline(page)).to_have_text("Last known: the one node is ready")
+
+
+@pytest.mark.parametrize("fault", ["pause", "partition"])
+def test_behind_a_proxy_the_streams_own_server_is_watched(
+    cluster, follower, own_page, fault
+):
+    page = own_page
+    leader = cluster.leader()
+    streamed_by = follower.url
+
+    def balance(route):
+        is_stream = "/v1/event/stream" in route.request.url
+        server = streamed_by if is_stream else leader
+        route.continue_(url=route.request.url.replace(follower.url, server))
+
+    page.route(f"{follower.url}/v1/**", balance)
+    with page.expect_response(
+        lambda one: "/v1/event/stream" in one.url and one.request.method == "GET"
+    ):
+        page.goto(follower.url)
+    expect(headline(page)).to_have_text("The one node is ready")
+
+    with getattr(cluster, fault)(follower.name):
+        expect(headline(page)).to_have_text("Last known: the one node is ready")

@@ -35,6 +35,7 @@ from nodestate.server.api.route import (
     integer,
     switch,
 )
+from nodestate.server.api.web import PAGE_HEADER, state_age_ms
 from nodestate.server.calls.authorization import authorize
 from nodestate.server.calls.caller import client_of
 from nodestate.server.calls.options import ALL_NAMESPACES
@@ -57,6 +58,8 @@ from nodestate.wire.waits import WATCH_WAIT_S
 # consumer still needs, the consumer gets an error line and is disconnected.
 
 HEARTBEAT_S: Final = WATCH_WAIT_S
+PAGE_HEARTBEAT_S: Final = 1.0
+"""Behind a proxy, only its own stream tells the web page that the stream's server has stopped."""
 PIECE_BYTES: Final = 64 << 10
 """The size at which a batch of event lines is complete, and is sent."""
 PIECE_ENTRIES_MAX: Final = 64
@@ -94,6 +97,7 @@ class Consumer:
         self._is_stale = is_stale
         self._kinds = selection.kinds()
         self._has_positions = "after" in call.query
+        self._is_for_page = PAGE_HEADER in call.request.headers
         applied_index = backend.view.applied_index()
         gap: Gap | None
         if start.is_foreign_to(backend.admin.cluster_id):
@@ -107,9 +111,10 @@ class Consumer:
                 changed_index=selection.changed_index(backend.view.state()),
             )
         self._first_line = (
-            HEARTBEAT if gap is None else self._placed(gap_line(gap, is_first=True))
+            self._beat() if gap is None else self._placed(gap_line(gap, is_first=True))
         )
-        self._beat_at_s = backend.clock.monotonic_s() + HEARTBEAT_S
+        self._beat_every_s = PAGE_HEARTBEAT_S if self._is_for_page else HEARTBEAT_S
+        self._beat_at_s = backend.clock.monotonic_s() + self._beat_every_s
         self._has_acls = call.has_acls
         self._acl_indexes = self._current_acl_indexes()
 
@@ -221,13 +226,18 @@ class Consumer:
             lines.append(self._placed(line))
         return lines[0] if len(lines) == 1 else b"".join(lines)
 
+    def _beat(self) -> bytes:
+        if self._is_for_page:
+            return b'{"AgeMs":%d}\n' % state_age_ms(self._backend)
+        return HEARTBEAT
+
     def _due_lines(self) -> list[bytes]:
         """Return any heartbeat or gap notice that is due."""
         lines: list[bytes] = []
         now_s = self._backend.clock.monotonic_s()
         if now_s >= self._beat_at_s:
-            self._beat_at_s = now_s + HEARTBEAT_S
-            lines.append(HEARTBEAT)
+            self._beat_at_s = now_s + self._beat_every_s
+            lines.append(self._beat())
         skipped_index = self._buffer.skipped_index
         if self._next_index <= skipped_index:
             # A snapshot replaced these entries: report a gap, but keep the stream.

@@ -26,7 +26,7 @@ from nodestate.model.outcome import ReadTroubles, Trouble, TroublesAnswer
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.server.api import request
-from nodestate.server.api.call import HttpBackend, HttpCall, contact_lines
+from nodestate.server.api.call import HttpBackend, HttpCall
 from nodestate.server.api.endpoints.agent_proxy.handlers import (
     SHOWN_MAX,
     stream_agent_log,
@@ -51,7 +51,7 @@ from nodestate.server.api.route import (
     unsupported,
 )
 from nodestate.server.api.shapes import encode
-from nodestate.server.api.web import PAGE_HEADER
+from nodestate.server.api.web import PAGE_HEADER, state_age_ms
 from nodestate.server.calls.caller import ask_leader
 from nodestate.server.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.server.calls.problems import too_many
@@ -83,10 +83,8 @@ async def read_leader(call: HttpCall) -> Reply:
         await call.wait_for_leader()
     contact = b""
     if PAGE_HEADER in call.request.headers:
-        # Nomad sends no such headers here. The web page learns from them how old its data may be.
-        # A healthy follower's last contact is up to two heartbeats old, which is no cause to warn.
-        grace_s = 2 * call.backend.config.raft_heartbeat_s
-        contact = contact_lines(call.backend, options, grace_s=grace_s)
+        # Nomad sends no such header here. The web page learns from it how old its data may be.
+        contact = b"X-Nomad-LastContact: %d\r\n" % state_age_ms(call.backend)
     return call.json(call.backend.leader_address(), headers=contact)
 
 

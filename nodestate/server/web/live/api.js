@@ -8,7 +8,7 @@ const ANSWER_MS_MAX = 20_000;
 const AGENT_MS_MAX = 130_000;
 const PROBE_MS_MAX = 2000;
 /** A server whose state is older than this lags, or is cut off. */
-const STATE_AGE_MS_MAX = 2000;
+export const STATE_AGE_MS_MAX = 2000;
 const WRITE_MS_MAX = 15_000;
 const WRITE_RETRY_MS = 400;
 const PAGE_RECORDS = 1000;
@@ -243,7 +243,7 @@ export function openSocket(path, query) {
   return socket;
 }
 
-/** Yield the lines of the event stream; a heartbeat is `{}`. */
+/** Yield the lines of the event stream; a heartbeat has no `Events`. */
 export function streamEvents(query, signal) {
   const wanted = { stale: "", details: true, namespace: "*", ...query };
   return streamRecords("/v1/event/stream", wanted, signal);

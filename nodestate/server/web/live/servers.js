@@ -25,16 +25,18 @@ const LOST_NOTICE_MS = 2000;
 /** Oldest first. `servers` is empty if the asked server did not answer. */
 export const samples = [];
 let hasLeader = true;
-/** The latest time at which the page's copy is known to have been the cluster's state. */
-export let confirmedAt = Date.now();
+/** The latest time at which a probed server is known to have been current. */
+let probedAt = Date.now();
 /** A hidden tab does not probe, so its server gets time to answer when the tab returns. */
 let shownAt = Date.now();
 
+/** Behind a proxy, the probes and the stream may reach different servers: both must confirm. */
+export const confirmedAt = () => Math.min(probedAt, session.heardAt);
 export const isLeaderless = () => !hasLeader;
 export const isCutOff = () =>
   session.lostAt > 0 && Date.now() - session.lostAt > LOST_NOTICE_MS;
 export const isOverdue = () =>
-  session.phase === "live" && Date.now() - Math.max(confirmedAt, shownAt) > OVERDUE_MS;
+  session.phase === "live" && Date.now() - Math.max(confirmedAt(), shownAt) > OVERDUE_MS;
 /** Whether the cluster may have changed without the page hearing of it. */
 export const mayBeOld = () => isLeaderless() || isCutOff() || isOverdue();
 /** What `nodestate doctor` shows: the rules are the server's. */
@@ -65,7 +67,7 @@ export async function startProbing() {
     if (origin !== currentOrigin()) continue;
     if (answer) hasLeader = answer.hasLeader;
     if (answer?.hasLeader && !session.lostAt) {
-      confirmedAt = Math.max(confirmedAt, askedAt - answer.ageMs);
+      probedAt = Math.max(probedAt, askedAt - answer.ageMs);
     }
     failures = answer?.isCurrent ? 0 : failures + 1;
     if (failures >= FAILED_PROBES_MAX) seekCurrentServer();

@@ -11,6 +11,7 @@ import {
   readPage,
   request,
   sleep,
+  STATE_AGE_MS_MAX,
   streamEvents,
   token,
 } from "./api.js";
@@ -22,8 +23,10 @@ import { redraw, redrawSoon } from "./redraw.js";
 
 const RETRY_MS_MIN = 200;
 const RETRY_MS_MAX = 3000;
-/** The stream has a heartbeat at least every 30 s. */
+/** Until a heartbeat has told the state's age: a server of 0.13.0 beats only every 30 s. */
 const SILENCE_MS_MAX = 45_000;
+/** Heartbeats that tell the age come each second. */
+const BEATS_SILENCE_MS_MAX = 3000;
 /** Long enough to try each of five servers once. */
 const PROBLEM_KEPT_MS = 5 * RETRY_MS_MAX;
 /** No stream tells a token for variables alone that it was deleted, or has expired. */
@@ -46,6 +49,8 @@ export const session = {
   /** Since when the stream is broken, and why; 0 while it works. */
   lostAt: 0,
   problem: "",
+  /** The latest time at which the stream's server is known to have been current. */
+  heardAt: Infinity,
   /** The answer of /v1/acl/permissions. */
   permissions: null,
 };
@@ -115,6 +120,7 @@ function forget(phase) {
   readingTurns.abort();
   running.abort();
   Object.assign(session, { phase, permissions: null, lostAt: 0, problem: "" });
+  session.heardAt = Infinity;
   session.number++;
   secret = token.get();
   index = null;
@@ -202,7 +208,7 @@ async function readPermissions(signal) {
 function idle() {
   if (index === null) store.clearFleet();
   index = 0;
-  Object.assign(session, { phase: "live", lostAt: 0 });
+  Object.assign(session, { phase: "live", lostAt: 0, heardAt: Infinity });
   redrawSoon();
 }
 
@@ -278,18 +284,26 @@ async function load(signal) {
   await refreshUse();
 }
 
-/** Yield the stream's entries until it ends, or has been silent for too long. */
+/**
+ * Yield the stream's entries until it ends, or its server is silent or behind for too long.
+ * A proxy may then give the next stream to another server.
+ */
 async function* entries(query, signal) {
   const silence = new AbortController();
-  let timer = setTimeout(() => silence.abort(), SILENCE_MS_MAX);
+  let limitMs = SILENCE_MS_MAX;
+  let timer = setTimeout(() => silence.abort(), limitMs);
   try {
     for await (const entry of streamEvents(
       query,
       AbortSignal.any([signal, silence.signal]),
     )) {
-      clearTimeout(timer);
+      const isBehind = entry.AgeMs > STATE_AGE_MS_MAX && limitMs !== SILENCE_MS_MAX;
+      if ("AgeMs" in entry) limitMs = BEATS_SILENCE_MS_MAX;
+      if (!isBehind) {
+        clearTimeout(timer);
+        timer = setTimeout(() => silence.abort(), limitMs);
+      }
       yield entry;
-      timer = setTimeout(() => silence.abort(), SILENCE_MS_MAX);
     }
   } catch (error) {
     if (!silence.signal.aborted) throw error;
@@ -301,11 +315,14 @@ async function* entries(query, signal) {
 async function follow(signal) {
   const query = { topic: topics("Allocation", "Evaluation", "Service"), index: index + 1 };
   for await (const entry of entries(query, signal)) {
+    if (session.lostAt || entry.Events || entry.Gap) redrawSoon();
     session.lostAt = 0;
-    redrawSoon();
     if (entry.Gap) index = null;
     if (index === null) return;
-    if (!entry.Events) continue;
+    if (!entry.Events) {
+      session.heardAt = "AgeMs" in entry ? Date.now() - entry.AgeMs : Infinity;
+      continue;
+    }
     noteTurns(entry);
     entry.Events.forEach(apply);
     index = Math.max(index, entry.Index);
