@@ -22,7 +22,7 @@ SEEDS_DRAWN: Final = 10_000
 _Server = Annotated[str, f"<server|{LEADER}|{FOLLOWER}>"]
 _AnyServer = Annotated[str, f"[<server|{LEADER}|{FOLLOWER}>]"]
 _LASTING: Final = (
-    duration("for", "end the fault after this time; the command returns at once"),
+    duration("for", "return at once, and end the fault later"),
     ADDRESS_FLAG,
 )
 
