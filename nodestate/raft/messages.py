@@ -53,8 +53,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     to reach. `members_index` is the index of the sender's latest configuration entry, and
     `has_moved` says that the sender's addresses are newer than that entry's.
 
-    `state_version` is as in `Welcome`. Servers of 0.12.0 do not send it, so only `Welcome` can tell
-    them from older servers.
+    `state_version` is as in `Welcome`.
     """
 
     protocol: Natural

@@ -334,12 +334,9 @@ class Reads:
         return index
 
     def reply_at_once(self, member_id: str, request: PeerRequest) -> PeerReply | None:
-        """Return the reply to a member's ReadIndex request, or `None` if that takes a round.
-
-        A follower of 0.12.0 sends no term, and always gets a round.
-        """
+        """Return the reply to a member's ReadIndex request, or `None` if that takes a round."""
         engine = self._replica.engine
-        if engine is None or len(request.body) != TERM_BYTES:
+        if engine is None:
             return None
         index = engine.read_index_for(member_id, int.from_bytes(request.body, "big"))
         if index is None:

@@ -258,16 +258,14 @@ async def test_a_file_that_cannot_be_written_is_named(scripted, run, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("version", "flags", "query"),
+    ("flags", "query"),
     [
-        (13, [], {"all_keys": "true"}),
-        (12, ["-force"], {"force": "true", "same_cluster": "true"}),
-        (12, ["-yes"], {"all_keys": "false", "same_cluster": "false"}),
+        ([], {"all_keys": "true"}),
+        (["-force"], {"force": "true", "all_keys": "true"}),
+        (["-yes"], {"all_keys": "false", "same_cluster": "false"}),
     ],
 )
-async def test_a_snapshot_is_restored(scripted, run, tmp_path, version, flags, query):
-    stats = {"raft": {"state_version_max": str(version)}}
-    scripted.on("/v1/agent/self", Answer({"stats": stats}))
+async def test_a_snapshot_is_restored(scripted, run, tmp_path, flags, query):
     path = tmp_path / "backup.snap"
     path.write_bytes(CONTENT)
     scripted.on(SNAPSHOT, Answer(b""))

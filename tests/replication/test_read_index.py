@@ -76,18 +76,6 @@ async def test_a_followers_read_takes_no_round_and_shows_the_last_write(
 
 
 @with_cluster()
-async def test_a_request_without_a_term_gets_a_round(leader, follower):
-    """A follower of 0.12.0 asks like this."""
-    rounds = count_rounds(leader)
-
-    await follower.replica.peer_requests.ask_leader(
-        b"", deadline_s=1.0, kind=READ_INDEX
-    )
-
-    assert len(rounds) == 1
-
-
-@with_cluster()
 async def test_an_asker_with_another_data_directory_gets_a_round(leader, follower):
     rounds = count_rounds(leader)
     leader.replica.peers._callers[follower.server_id] = "another incarnation"

@@ -23,11 +23,10 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import columns, counted, pairs, size
 from nodestate.client import Client, files
 from nodestate.client.operator import SnapshotSent
-from nodestate.errors import NodestateError, ResponseError
+from nodestate.errors import ResponseError
 from nodestate.formats.sealing import PUBLIC_KEY_ADVICE, is_public_key, seal, unseal
 from nodestate.formats.texts import PIPE_READ_ONCE, is_pipe
 from nodestate.model.encoding import encode_json
-from nodestate.model.versions import SAFE_RESTORES_VERSION
 from nodestate.wire.operator import NOT_CONSENTED
 lazy from nodestate.cli.cluster.snapshot_files import (
     SnapshotFile,
@@ -226,7 +225,7 @@ async def _restore(session: Session, client: Client, file: str) -> None:
     if identity := identity_file(session):
         keys = (keys or b"") + _unsealed(path, identity)
 
-    async def restore(*, same_cluster: bool | None, all_keys: bool | None) -> None:
+    async def restore(*, same_cluster: bool | None, all_keys: bool) -> None:
         try:
             console.progress(
                 f"Sending {size(path.stat().st_size)}, until every server has it …"  # noqa: ASYNC240  nothing else runs
@@ -244,10 +243,8 @@ async def _restore(session: Session, client: Client, file: str) -> None:
     try:
         if session.args.yes:
             await restore(same_cluster=False, all_keys=False)
-        elif await _guards_restores(client):
-            await restore(same_cluster=None, all_keys=True)
         else:
-            await restore(same_cluster=True, all_keys=None)
+            await restore(same_cluster=None, all_keys=True)
     except ResponseError as error:
         if error.status != NEEDS_CONSENT:
             raise
@@ -259,18 +256,6 @@ async def _restore(session: Session, client: Client, file: str) -> None:
             raise CommandError("Not restored, and nothing was changed") from None
         await restore(same_cluster=False, all_keys=False)
     console.output("Snapshot Restored")
-
-
-async def _guards_restores(client: Client) -> bool:
-    """Say whether the server refuses by itself a restore that destroys something.
-
-    A server of 0.12.0 does not. It can only be told to refuse every snapshot of another cluster.
-    """
-    try:
-        raft = (await client.status.agent()).get("stats", {}).get("raft", {})
-    except NodestateError:  # the restore will meet the same error, and report it
-        return False
-    return int(raft.get("state_version_max", 0)) >= SAFE_RESTORES_VERSION
 
 
 @command(

@@ -647,7 +647,6 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         key=caller.node_key(),
         status=status,
         secret_sha256=claimed_secret_digest(caller, sent.secret_id),
-        at_ns=backend.clock.now_ns(),
         asked_by=ANONYMOUS,
         seed=backend.ids.new_seed(),
         receipt=sent.receipt[:RECEIPT_CHARACTERS_MAX] if is_own else None,

@@ -166,7 +166,6 @@ def heartbeat_of(number, *, status=NodeStatus.READY, secret_sha256=SECRET):
         key=key_of(number),
         status=status,
         secret_sha256=secret_sha256,
-        at_ns=1_700_000_000_000_000_000,
         asked_by="anonymous",
         seed=bytes(16),
     )

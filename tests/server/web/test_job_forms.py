@@ -4,7 +4,6 @@ import pytest
 from playwright.sync_api import expect
 
 from nodestate.client import SyncClient
-from nodestate.model.outcome import NOT_YET
 from nodestate.testing import running_cluster
 from nodestate.wire.work import SubmissionSent
 from tests.server.web.driving import (
@@ -172,21 +171,6 @@ def test_a_plan_whose_numbers_alone_change_needs_no_new_consent(server, own_page
     updates["Stop"] = 1
     page.clock.fast_forward(5000)
     expect(page.get_by_label(AGREE)).to_be_visible()
-
-
-def test_scale_names_another_way_while_the_servers_cannot_revert_with_counts(
-    server, page
-):
-    server.run_agents(1, speed=100)
-    run_and_fail_a_canary(server.client)
-    page.route("**/revert?*", lambda route: route.fulfill(status=409, body=NOT_YET))
-    page.goto(f"{server.url}/ui/jobs/web")
-
-    click(page, "button", "Scale…")
-    page.get_by_label("Count").fill("3")
-    click(page, "button", "Scale main from 2 to 3")
-
-    expect(form(page)).to_contain_text("Under Versions, edit version 0")
 
 
 @pytest.mark.parametrize("action", ["Promote…", "Pause…", "Fail…"])

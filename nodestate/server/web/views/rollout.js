@@ -14,8 +14,6 @@ import { Effects } from "./plan.js";
 const TYPING_MS = 150;
 /** Whether the work fits also depends on other jobs, and on the nodes. */
 const REPLAN_MS = 5000;
-/** How the servers refuse what the cluster's state version does not have. */
-const NOT_YET = "not until every server of the cluster runs a release";
 
 export const mayRevert = (job) =>
   may.inNamespace(job.namespace, "submit-job", "revert-job");
@@ -70,15 +68,7 @@ async function revert(write, job, record, version, counts, reason) {
     Counts: counts,
     EnforcePriorVersion: record.Version,
   };
-  try {
-    await writeUnlessChanged(write, `${job.path}/revert`, body, job.namespace, reason);
-  } catch (error) {
-    if (!error.message.includes(NOT_YET)) throw error;
-    throw new Error(
-      "Until all servers are upgraded, a revert cannot set counts, so nothing was done. " +
-        `Under Versions, edit version ${version.Version}, or revert without keeping a count.`,
-    );
-  }
+  await writeUnlessChanged(write, `${job.path}/revert`, body, job.namespace, reason);
 }
 
 /**
