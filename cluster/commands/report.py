@@ -62,12 +62,6 @@ _WORST_FIRST: Final = tuple(reversed(Result))
 def add_report_arguments(command: argparse.ArgumentParser) -> None:
     meaning = "where a run left its history (*.jsonl)"
     command.add_argument("directory", type=caller_path, metavar="DIR", help=meaning)
-    add_strict_argument(command)
-
-
-def add_strict_argument(command: argparse.ArgumentParser) -> None:
-    meaning = "has no effect: an inconclusive run always exits with 2"
-    command.add_argument("--strict", action="store_true", help=meaning)
 
 
 def run_report(options: argparse.Namespace) -> int:

@@ -37,7 +37,6 @@ from cluster.commands.arguments import (
 )
 from cluster.commands.report import (
     EXIT_INCONCLUSIVE,
-    add_strict_argument,
     exit_code,
     fault_table,
     report,
@@ -212,7 +211,6 @@ def _print_promises(failed: Sequence[Played], unjudged: Sequence[Verdict]) -> No
 
 def add_replay_arguments(again: argparse.ArgumentParser) -> None:
     again.add_argument("scenario", type=caller_path, metavar="FILE")
-    add_strict_argument(again)
     again.add_argument(
         "--trace", action="store_true", help="every message and entry on standard error"
     )

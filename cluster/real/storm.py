@@ -25,7 +25,7 @@ from cluster.commands.arguments import (
     count,
     make_empty_directory,
 )
-from cluster.commands.report import add_strict_argument, exit_code, fault_table, report
+from cluster.commands.report import exit_code, fault_table, report
 from cluster.commands.run import load_scenario
 from cluster.commands.series import play_series
 from cluster.flaws import FLAWS
@@ -112,7 +112,6 @@ def add_storm_arguments(storm: argparse.ArgumentParser) -> None:
         metavar="N",
         help="play N storms, with the seeds from --seed on; keep those that do not hold",
     )
-    add_strict_argument(storm)
 
 
 def run_storm(options: argparse.Namespace) -> int:

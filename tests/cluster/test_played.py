@@ -166,7 +166,6 @@ def test_a_skipped_fault_is_kept_in_the_history_and_fails_the_run(
     capsys.readouterr()
 
     assert main(["report", "run"]) == 2
-    assert main(["report", "run", "--strict"]) == 2
     assert "ring at 9 ms" in capsys.readouterr().out
 
 
