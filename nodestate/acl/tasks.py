@@ -128,15 +128,6 @@ def claims_of(state: State, secret: str) -> Claims | None:
     return Claims(job.namespace, *names, allocation.id, closed)
 
 
-def awaits_admission(state: State, secret: str) -> bool:
-    """Say whether this is a token of state version 5 whose node is not yet admitted as an agent.
-
-    Such a token is signed correctly, and is accepted only after that admission.
-    """
-    named = _signed_task(state, secret) if secret.startswith(_OLD_FORM) else None
-    return named is not None and not is_trusted(state, named[0].node_key)
-
-
 def _signer(state: State, allocation: Allocation) -> Signer | None:
     id_, node_key = allocation.id, allocation.node_key
     node_digest = state.node_secrets.get(node_key)

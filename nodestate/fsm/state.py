@@ -349,7 +349,6 @@ class State(Tables):
     )
 
     admissions = Table[NodeKey, Admission](since=6, check=_check_admission)
-    unproven_keys = Subset(admissions, lambda one: not one.is_agent)
 
     task_keys = Table[str, SecretBytes](since=6)
 

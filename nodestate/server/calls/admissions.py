@@ -85,19 +85,6 @@ async def with_true_identity(caller: Caller, sent: Registration) -> Registration
     return replace(sent, node=replace(node, computed_class=compute_class(node)))
 
 
-def has_false_identity(state: State, key: NodeKey) -> bool:
-    """Say whether a node lists the feature `identity` but is not admitted, so gets no tokens.
-
-    This can happen to a node that registered at state version 5.
-    """
-    if is_trusted(state, key):
-        return False
-    node = state.nodes.get(key)
-    if node is None:
-        return False
-    return IDENTITY in features_of(node.attributes)
-
-
 def takes_callers_tokens(state: State, key: NodeKey) -> bool:
     """Say whether a caller's ACL token may be forwarded to the node's agent.
 

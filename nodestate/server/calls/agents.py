@@ -84,7 +84,7 @@ from nodestate.model.outcome import (
     TimersAnswer,
 )
 from nodestate.model.text import NANOSECONDS, SHOWN_MAX, quoted
-from nodestate.server.calls.admissions import has_false_identity, with_true_identity
+from nodestate.server.calls.admissions import with_true_identity
 from nodestate.server.calls.authorization import (
     FRESH_S_MAX,
     authorize,
@@ -669,10 +669,9 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         await backend.view.wait_until_applied(answer.node_index, deadline_s=FRESH_S_MAX)
     state = backend.view.state()
     node = state.node(question.key)
-    # A node that registered before state version 8 lacks `shows_life`. Its agent was given a
-    # long TTL and may rely on that, so the agent is asked to register again.
-    lacks_shows_life = gives_signs and not (node and node.shows_life)
-    register_again = lacks_shows_life or has_false_identity(state, question.key)
+    # `operator import` clears `shows_life`. The agent is then given a long TTL and may rely on
+    # that, so the agent is asked to register again.
+    register_again = gives_signs and not (node and node.shows_life)
     return NodeWritten(
         eval_create_index=accepted.eval_create_index,
         eval_ids=accepted.eval_ids or None,

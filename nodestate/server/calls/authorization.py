@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from hmac import compare_digest
 from typing import Any, Final
 
-from nodestate.acl.tasks import awaits_admission, is_task_token
+from nodestate.acl.tasks import is_task_token
 from nodestate.errors import (
     BehindError,
     NoLeaderError,
@@ -26,7 +26,7 @@ from nodestate.model.command import SERVER, BootstrapByDigest
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Refused
 from nodestate.model.text import parse_bool
-from nodestate.server.calls.caller import LEADER_POLL_S, Caller
+from nodestate.server.calls.caller import Caller
 from nodestate.server.calls.permissions import NODE_READ_OR_AGENT, NODE_WRITE, Need
 from nodestate.server.calls.problems import NOT_CURRENT, refused
 from nodestate.server.calls.waiting import (
@@ -38,8 +38,6 @@ from nodestate.wire.problems import NO_LEADER, ProblemError
 
 FRESH_S_MAX: Final = 1.0
 """How long a refusal may wait for this server to catch up with the leader."""
-ADMISSION_S_MAX: Final = 3.0
-"""How long a request with a task's token waits for the task's node to be admitted."""
 
 
 async def authorize(call: Caller, need: Need) -> None:
@@ -66,7 +64,6 @@ async def authorize(call: Caller, need: Need) -> None:
             await _bootstrap_by_digest(call)
         else:
             await _catch_up_for_refusal(call)
-        await wait_for_admission(call)
     else:
         is_exclusive = need.is_exclusive or call.is_agents_change()
         if not is_exclusive or _is_stale_read(call):
@@ -87,20 +84,6 @@ async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
         await _catch_up_for_refusal(call)
         call.permit_again()
         call.permit_if(check)
-
-
-async def wait_for_admission(call: Caller) -> None:
-    """Wait up to `ADMISSION_S_MAX` if the caller is a task whose node is not admitted yet.
-
-    A task's token from state version 5 is valid only once the node's agent has contacted a
-    server after the upgrade. For any other token this returns at once.
-    """
-    backend = call.backend
-    for _ in range(int(ADMISSION_S_MAX / LEADER_POLL_S)):
-        if call.is_gone() or not awaits_admission(backend.view.state(), call.token()):
-            return
-        await backend.clock.sleep(LEADER_POLL_S)
-        call.restart_clock()
 
 
 def _shows_first_token(call: Caller) -> bool:

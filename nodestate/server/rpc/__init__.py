@@ -22,7 +22,6 @@ An agent trusts its servers blindly. So this must stay true:
   and a single record that is too large is cut.
 - No request is logged: each has the node's SecretID in it.
 
-Tasks: one that accepts connections, one per connection, one per stream that an agent opened, one
-that admits the agents of an older state, and one that ends blocking calls when this server loses
-contact with the leader.
+Tasks: one that accepts connections, one per connection, one per stream that an agent opened, and
+one that ends blocking calls when this server loses contact with the leader.
 """

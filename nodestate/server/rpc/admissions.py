@@ -6,22 +6,13 @@ node's secret does not prove that the caller is an agent: any caller with `node:
 that secret.
 """
 
-from contextlib import suppress
-from itertools import islice
-from typing import Final
-
-from nodestate.errors import NodestateError
 from nodestate.fsm.admissions import TASK_KEY, admission_of
 from nodestate.model.acl import secret_digest
 from nodestate.model.node import NodeKey
 from nodestate.rpc.connection import Connection
 from nodestate.server.calls.admissions import admit
 from nodestate.server.calls.caller import Backend
-from nodestate.server.rpc.router import Router
 from nodestate.tls.contexts import Holder, holder_of
-
-LOOK_S: Final = 0.5
-AGENTS_PER_ENTRY_MAX: Final = 2000
 
 
 def is_of_agent(backend: Backend, connection: Connection, key: NodeKey) -> bool:
@@ -60,22 +51,3 @@ async def admit_caller(
     ]
     if wanting:
         await admit(backend, dict.fromkeys(wanting, secret_digest(secret)))
-
-
-async def admit_connected(backend: Backend, router: Router) -> None:
-    """Until cancelled, admit the nodes of state version 5 whose agents are connected here.
-
-    The tokens of a node's tasks are invalid until the node is admitted, and the agent's next call
-    may be minutes away.
-    """
-    while True:
-        await backend.clock.sleep(LOOK_S)
-        state = backend.view.state()
-        proven = (
-            (key, state.node_secrets[key])
-            for key, connection in router.rpc_connections(state.unproven_keys)
-            if is_of_agent(backend, connection, key)
-        )
-        if batch := dict(islice(proven, AGENTS_PER_ENTRY_MAX)):
-            with suppress(NodestateError):  # the next round tries again
-                await admit(backend, batch)

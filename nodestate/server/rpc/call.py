@@ -10,11 +10,7 @@ from nodestate.errors import PermissionDeniedError
 from nodestate.model.node import NodeKey
 from nodestate.rpc.codec import Message
 from nodestate.rpc.connection import Connection, Stream
-from nodestate.server.calls.authorization import (
-    authorize,
-    make_fresh,
-    wait_for_admission,
-)
+from nodestate.server.calls.authorization import authorize, make_fresh
 from nodestate.server.calls.caller import LEADER_POLL_S, Backend, Caller
 from nodestate.server.calls.options import NO_QUERY
 from nodestate.server.calls.permissions import ANY_TOKEN, Need
@@ -134,7 +130,6 @@ class RpcCall(Caller):
         elif claims_of(self.backend.view.state(), self.token()) is None:
             # The allocation may have been placed a moment ago.
             await make_fresh(self)
-            await wait_for_admission(self)
             if claims_of(self.backend.view.state(), self.token()) is None:
                 raise PermissionDeniedError("a task's token")
 

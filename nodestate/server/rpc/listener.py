@@ -19,7 +19,6 @@ from nodestate.server.calls.handshakes import (
     watch_for_hello,
 )
 from nodestate.server.calls.sockets import counted_address, is_for_client
-from nodestate.server.rpc.admissions import admit_connected
 from nodestate.server.rpc.server import RpcServer, refuse_streaming
 from nodestate.tls.contexts import certificate_expires_at_s, rpc_context
 
@@ -147,8 +146,6 @@ class RpcListener:
             ) from error
         listening.setblocking(False)
         self._spawner.spawn(self._accept(listening), name="rpc listener")
-        admitting = admit_connected(self._backend, self._server.router)
-        self._spawner.spawn(admitting, name="rpc admissions")
         return f"{address.rpartition(':')[0]}:{listening.getsockname()[1]}"
 
     def reload(self) -> Callable[[], None]:

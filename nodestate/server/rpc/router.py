@@ -1,7 +1,7 @@
 """Routes calls from any server to a node's agent, over the agent's own connection."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections.abc import AsyncGenerator
 from contextlib import ExitStack, closing, suppress
 from typing import Any, Final
 
@@ -144,15 +144,6 @@ class Router:
         if not stream.takes_tokens:
             body = {name: one for name, one in body.items() if name != "AuthToken"}
         return stream, body
-
-    def rpc_connections(
-        self, keys: Iterable[NodeKey]
-    ) -> Iterator[tuple[NodeKey, Connection]]:
-        """Yield these nodes' proven connections to this server's RPC port; skip WebSockets."""
-        for key in filter(self._connections.__contains__, keys):
-            yield from (
-                (key, one) for one in self._proven(key) if one not in self._attached
-            )
 
     def _proven(self, key: NodeKey) -> list[Connection]:
         # A purged node's id may be another machine's by now, with another secret.

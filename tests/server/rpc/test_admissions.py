@@ -5,7 +5,6 @@ state version 5.
 import asyncio
 import hmac
 from base64 import urlsafe_b64encode
-from types import SimpleNamespace
 
 import pytest
 
@@ -225,20 +224,6 @@ async def test_a_nomad_jwt_works_after_the_upgrade_before_its_agent_connects(sit
     assert await site.status(jwt(id_)) == 200
 
 
-async def test_a_connection_to_the_http_port_saves_no_task_token_in_the_upgrade(site):
-    site = await site(has_tls=False, version=5)
-    await site.add_node(**OF_NOMAD)
-    id_, (key,) = await site.place(), site.state.nodes
-    silent = SimpleNamespace(receive=asyncio.Event().wait)
-    attached = asyncio.create_task(site.served.router.attach(key, SECRET, silent))
-
-    site.upgrade()
-
-    assert await site.status(from_secret(id_)) == 403
-    assert not attached.done()
-    attached.cancel()
-
-
 @pytest.mark.slow
 async def test_a_wait_that_began_under_a_purged_node_gets_no_tokens(site):
     site = await site()
@@ -261,21 +246,18 @@ async def test_a_wait_that_began_under_a_purged_node_gets_no_tokens(site):
 @pytest.mark.parametrize(
     ("name", "attributes"), [(AGENT, {}), (UNNAMED, OF_NOMAD), (None, OF_NOMAD)]
 )
-async def test_a_connected_agents_task_keeps_its_token_through_the_upgrade(
+async def test_a_token_of_state_5_is_valid_once_the_agent_is_admitted(
     site, name, attributes
 ):
     site = await site(has_tls=name is not None, version=5)
     await site.add_node(**attributes)
     id_, agent = await site.place(), await site.connect(name)
-    await agent.call(
-        "Node.GetClientAllocs"
-    )  # shows the node's secret on this connection
     assert b"task_keys" not in next(encode_pieces(site.state))
 
     site.upgrade()
 
-    assert await site.status(from_secret(id_)) == 200
     assert await tokens(agent, id_) == [from_secret(id_)]
+    assert await site.status(from_secret(id_)) == 200
     await site.run_job("later")
     later = site.allocation_of("later")
     assert await tokens(agent, later) not in ([], [from_secret(later)])
@@ -392,24 +374,3 @@ async def test_node_write_gets_no_token_over_http_before_the_upgrade_or_after(si
     assert (await site.api.within(60, asks_for_tokens(site, id_))).status == 503
     site.upgrade()
     assert (await asks_for_tokens(site, id_)).status == 403
-
-
-@pytest.mark.parametrize("token", ["", MANAGER], ids=["own secret", "manager"])
-async def test_the_upgrade_from_state_5_makes_a_node_register_again_to_settle_identity(
-    site, token
-):
-    async def is_told():
-        answer = await site.api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
-        assert answer.status == 200
-        return answer.json.get("RegisterAgain", False)
-
-    site = await site(has_tls=False, version=5)
-    await site.add_node(**OF_OURS)
-    site.upgrade()
-    assert await is_told()
-
-    await site.put("/v1/nodes", token, {"Node": node(**OF_OURS)})
-
-    listed = (await site.get(NODE_PATH, MANAGER)).json["Attributes"]
-    assert ("identity" in listed["nodestate.features"]) == bool(token)
-    assert not await is_told()

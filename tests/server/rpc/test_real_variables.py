@@ -6,12 +6,8 @@ import json
 
 import pytest
 
-from nodestate.local.processes import ServerProcess, lay_out, take_free_ports
-from nodestate.model.versions import LATEST_VERSION
-from nodestate.testing import QUICK, running_cluster
-from nodestate.testing.cluster import Cluster
-from tests.cluster.running import STEADY
-from tests.releases import unpack_release
+from nodestate.local.processes import take_free_ports
+from nodestate.testing import running_cluster
 from tests.server.rpc.box import Agent, nomad, play_in_box, with_tls
 from tests.waiting import until
 
@@ -144,49 +140,3 @@ def a_task_reads_variables(directory):
 def test_a_task_reads_variables_with_its_own_token(tmp_path_factory):
     # A short path: agents make Unix sockets below it.
     play_in_box(a_task_reads_variables, tmp_path_factory.mktemp("n"))
-
-
-def a_task_keeps_its_token_through_the_upgrade(directory):
-    settings, tls = with_tls(directory)
-    settings |= {**QUICK, **STEADY, "acl_enabled": True, "heartbeat_grace_s": 600.0}
-    servers = [ServerProcess(one) for one in lay_out(directory, settings=settings)]
-    addresses = [f"127.0.0.1:{port}" for port in take_free_ports(len(servers))]
-    for server, address in zip(servers, addresses, strict=True):
-        path = server.files.config_path
-        path.write_text(f"rpc = {json.dumps(address)}\n{path.read_text()}")
-        server.start({"PYTHONPATH": str(directory / "old")})
-    cluster = Cluster(servers, directory)
-    cluster.start()
-    url, said = servers[0].files.url, directory / "said"
-    root = json.loads(nomad(url, "acl", "bootstrap", "-json"))["SecretID"]
-    Agent(directory, 1, addresses[0], more=f"{tls}\nacl {{ enabled = true }}")
-
-    def ask(line, token=root, **more):
-        return nomad(url, *line.split(), token=token, **more)
-
-    def run(job):
-        said.unlink(missing_ok=True)
-        ask("job run -detach -", typed=job.replace("DIRECTORY", str(directory)))
-        return until(lambda: said.exists() and said.read_text().split())[2]
-
-    ask("var put nomad/jobs/web word=first")
-    ask("acl policy apply -namespace default -job web tasks -", typed=RULES)
-    token = run(JOB)
-    (rendered,) = directory.glob("client1/alloc/*/app/secrets/env")
-
-    for server in servers:
-        server.stop()
-    cluster.start()
-    raised = f'version":{LATEST_VERSION}'
-    until(lambda: raised in "".join(one.log_text() for one in servers))
-    assert ask("var get -item word nomad/jobs/web", token) == "first"
-    ask("var put -force nomad/jobs/web word=last")
-    until(lambda: "OWN=last" in rendered.read_text())
-    assert (token[:5], run(JOB.replace("600", "601"))[:5]) == ("task1", "task2")
-
-
-@pytest.mark.release
-def test_a_task_keeps_its_token_through_the_upgrade(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("n")
-    unpack_release("e2988a8", directory / "old")
-    play_in_box(a_task_keeps_its_token_through_the_upgrade, directory)
