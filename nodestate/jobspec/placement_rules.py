@@ -35,13 +35,9 @@ from nodestate.jobspec.constraints import (
 from nodestate.jobspec.devices import is_device_target
 from nodestate.jobspec.drivers import RAW_EXEC, traits_of
 from nodestate.jobspec.features import (
-    CHECKS,
-    CONSUL_SERVICES,
-    DISK_MIGRATION,
     IDENTITY,
     MEMORY_LIMITS,
     SELINUX_LABEL,
-    STICKY_DISK,
     demands_of,
     features_of,
 )
@@ -90,10 +86,6 @@ TWO_REGISTRIES: Final = (
 )
 NOT_ON_OWN_AGENT: Final = "Some of the job's nodes have nodestate's agent, which {}"
 NOT_ON_NOMADS_AGENT: Final = "Some of the job's nodes have Nomad's agent, which {}"
-NO_CHECKS: Final = (
-    "Some of the job's nodes have nodestate's agent, which runs no service checks: "
-    "there an allocation is healthy once its tasks run"
-)
 NO_DISK_MIGRATION: Final = (
     "Some of the job's nodes have Nomad's agent: an ephemeral disk migrates from and to those "
     "only between two of them, and only without ACLs"
@@ -319,10 +311,6 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
     """Yield a warning for each part of a job that some agents on its nodes will not carry out."""
     uses_consul = any(needs_consul(job, group) for group in job.task_groups)
     migrates = any(one.ephemeral_disk.migrate for one in job.task_groups)
-    view = blocks_of(job)
-    has_checks = not view.are_too_many and any(
-        one.checks for group in job.task_groups for one in view.services_in(group)
-    )
     lacks = _lacks_of_own_agent(job)
     later = [lack.text for lack in lacks if lack.feature in _NOT_IN_NOMAD]
     asks_more = any(
@@ -332,7 +320,7 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
     )
     # The job is not validated yet, and each node is matched against all its datacenters.
     if (
-        not (uses_consul or migrates or has_checks or lacks or asks_more)
+        not (uses_consul or migrates or lacks or asks_more)
         or len(job.datacenters) > DATACENTERS_MAX
     ):
         return
@@ -356,8 +344,6 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
         for node in agents
         if is_own_agent(node)
     }
-    if has_checks and any(CHECKS not in features for features, _ in kinds):
-        yield NO_CHECKS
     texts = dict.fromkeys(
         lack.text
         for lack in lacks
@@ -405,25 +391,10 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
     """Return what the job asks for that nodestate's agent may be unable to do, or may ignore."""
     found: dict[_Lack, None] = {}
     for group in job.task_groups:
-        disk, networks = group.ephemeral_disk, group.networks or ()
+        networks = group.networks or ()
         has_names = any(one.dns or one.hostname for one in networks)
         lacks_dns = any("dns" not in traits_of(task.driver).can for task in group.tasks)
         asked: list[tuple[str, str, object]] = [
-            (
-                "carries no ephemeral disk over",
-                STICKY_DISK,
-                disk.sticky or disk.migrate,
-            ),
-            (
-                "neither registers nor checks a Consul service until it is upgraded",
-                CONSUL_SERVICES,
-                needs_consul(job, group),
-            ),
-            (
-                "moves no ephemeral disk to another node until it is upgraded",
-                DISK_MIGRATION,
-                disk.migrate,
-            ),
             ("ignores dns and hostname", "", has_names and lacks_dns),
         ]
         asked += (

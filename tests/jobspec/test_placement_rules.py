@@ -5,7 +5,6 @@ import pytest
 from nodestate.jobspec.keys import WARNINGS_MAX
 from nodestate.jobspec.placement_rules import (
     NEEDS_CONSUL,
-    NO_CHECKS,
     NO_CONSUL,
     NO_DISK_MIGRATION,
     NO_DISTINCT_HOSTS,
@@ -225,23 +224,6 @@ def test_a_check_that_our_own_agent_skips_is_warned_of(service, kind):
     assert f"gets no task with a {kind} check" in "".join(found)
 
 
-def test_a_service_feature_that_our_agent_lacks_gets_a_warning():
-    own = {"nomad.version": "1.6.3+nodestate"}
-    plain = {"Name": "web", "Provider": "nomad", "PortLabel": "80"}
-    check = {"Type": "tcp", "Interval": 10**9, "Timeout": 10**9}
-    checked = plain | {"Checks": [check]}
-
-    assert warnings(None, own, Services=[checked]) == [NO_CHECKS]
-    assert warnings(None, own, Services=[plain | {"checks": [check]}]) == [NO_CHECKS]
-    (found,) = warnings(None, own, Services=[{"Name": "web"}])
-    assert "until it is upgraded" in found
-    assert not warnings(None, own, Services=[plain])
-    assert not warnings(
-        None, own | {"nodestate.features": "checks"}, Services=[checked]
-    )
-    assert not warnings(None, AGENT, Services=[checked])
-
-
 @pytest.mark.parametrize(
     ("task", "feature", "lack"),
     [
@@ -294,30 +276,6 @@ def test_the_limits_of_our_own_agent_are_warned_of(task, attributes, lack):
 
     assert [lack in one for one in found] == ([True] if lack else [])
     assert not of_nomad
-
-
-@pytest.mark.parametrize(
-    ("features", "disk", "lacks"),
-    [
-        ("", "Sticky", ["carries no ephemeral disk over"]),
-        ("sticky_disk", "Sticky", []),
-        (
-            "sticky_disk",
-            "Migrate",
-            ["moves no ephemeral disk to another node until it is upgraded"],
-        ),
-        ("sticky_disk,disk_migration", "Migrate", []),
-    ],
-)
-def test_only_an_older_agent_of_ours_is_said_to_leave_a_disk_behind(
-    features, disk, lacks
-):
-    own = {"nomad.version": "1.6.3+nodestate", "nodestate.features": features}
-    tasks = [{"Driver": "raw_exec", "Config": {"command": "x"}}]
-
-    found = warnings(None, own, Tasks=tasks, EphemeralDisk={disk: True})
-
-    assert found == [NOT_ON_OWN_AGENT.format(one) for one in lacks]
 
 
 def test_a_disk_does_not_migrate_between_agents_with_acls():
