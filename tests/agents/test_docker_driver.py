@@ -217,7 +217,7 @@ async def test_a_pull_with_only_an_error_detail_fails_though_an_old_image_exists
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("left", ["labels", "binds", "folder"])
+@pytest.mark.parametrize("left", ["task", "holder"])
 async def test_a_new_node_finds_the_containers_of_its_directory_and_no_others(
     node, engine, tmp_path, left
 ):
@@ -225,13 +225,8 @@ async def test_a_new_node_finds_the_containers_of_its_directory_and_no_others(
     await other.leave_running(id_="other", networks=BRIDGE)
     foreign = set(engine.containers)
     await node.leave_running(networks=BRIDGE)
-    if left != "binds":  # only the bridge's holder, as between two runs
+    if left == "holder":  # only the bridge's holder, as between two runs
         del engine.containers[engine.running(f"web-{ALLOCATION_ID}").id]
-    if left != "labels":  # as 0.3.0 made them
-        for one in engine.containers.values():
-            one.body["Labels"].pop("nodestate.data_dir", None)
-    if left == "folder":
-        (node.path / "alloc" / ALLOCATION_ID).mkdir()
     (node.path / "node.json").unlink()
     await node.start_agent()
 

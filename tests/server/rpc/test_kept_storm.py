@@ -2,8 +2,7 @@
 servers are killed.
 
 The tasks are processes, containers, and containers on a bridge network, with templates and checks.
-A downgrade to 0.3.0 leaves no task running twice. Set `STORM_KILLS=100` for a longer run, or
-`STORM_SEED` for a different one.
+Set `STORM_KILLS=100` for a longer run, or `STORM_SEED` for a different one.
 """
 
 import itertools
@@ -46,9 +45,6 @@ AWAITING = (
 FAILING_TWICE = """
 [ -e $NOMAD_TASK_DIR/ran ] || { touch $NOMAD_TASK_DIR/ran; exit 5; }
 echo again; until [ -e $NOTES/fail ]; do sleep 0.1; done; exit 6
-"""
-NOTING_ITS_END = """
-until [ -e $NOTES/back ]; do sleep 0.1; done; echo $NOMAD_ALLOC_ID >>$NOTES/ends
 """
 WAIT = {"Min": SECOND // 100, "Max": SECOND}
 TEMPLATES = [
@@ -217,27 +213,6 @@ def upgrade(machine, old):
         assert exit_codes(one) == {"first": [0], "web": [5, 6]}
 
 
-def switch_agent(machine, page, **environment):
-    machine.agent.terminate()
-    assert machine.agent.wait(WAIT_S_MAX) == 0
-    machine.start_agent(**environment)
-    until(machine.is_registered)
-    machine.check_services(page)
-
-
-def go_back_and_forth(machine, old):
-    """0.3.0 may restart a task that it has not started, but one run comes to its end."""
-    for kind in KINDS:
-        machine.submit(f"late-{kind}", kind, NOTING_ITS_END)
-    late = machine.allocations("late", "running", len(KINDS))
-    switch_agent(machine, "back", PYTHONPATH=str(old))
-    (machine.notes / "back").touch()
-    machine.allocations("late", "complete", len(KINDS))
-    switch_agent(machine, "forth")
-    ends = (machine.notes / "ends").read_text().split()
-    assert sorted(ends) == sorted(one.id for one in late)
-
-
 def storm(machine):
     chance = random.Random(SEED)
     for number, kind in zip(range(KILLS), itertools.cycle(KINDS)):
@@ -291,7 +266,6 @@ def no_task_restarts(directory):
         lines = machine.output(one)
         assert lines == [str(number) for number in range(len(lines))], one.job_id
 
-    go_back_and_forth(machine, old.with_name("removed"))
     for kind in KINDS:
         until(lambda kind=kind: client.jobs.stop(f"web-{kind}"))
     machine.allocations("web", "complete", len(KINDS))

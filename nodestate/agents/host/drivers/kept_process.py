@@ -188,7 +188,7 @@ class KeptProcess(Supervised):
     async def can_be_taken_up(self) -> bool:
         """Say whether the task still runs, or has exited other than by a machine shutdown."""
         if self.session and any(one.root != self.session for one in self._members):
-            # The task runs twice: an agent of an earlier release has lost track of an older run.
+            # The task runs twice: an earlier agent has lost track of an older run.
             await READERS.run(kill_task, self._directory, self._key, self.session)
         with suppress(TimeoutError):  # a damaged record never says so
             async with asyncio.timeout(START_S_MAX):

@@ -419,23 +419,12 @@ class Docker:
             if f"/{one['Labels'].get(NAME_LABEL)}" in (one["Names"] or ())
         ]
         own = {
-            _allocation_of(one) for one in of_agents if await self._is_from_here(one)
+            _allocation_of(one)
+            for one in of_agents
+            if one["Labels"][NODE_LABEL] == self._directory.node_id
+            or one["Labels"].get(DIRECTORY_LABEL) == str(self._directory.path)
         }
         return [one for one in of_agents if _allocation_of(one) in own]
-
-    async def _is_from_here(self, container: dict[str, Any]) -> bool:
-        labels = container["Labels"]
-        if labels[NODE_LABEL] == self._directory.node_id:
-            return True
-        if DIRECTORY_LABEL in labels:
-            return bool(labels[DIRECTORY_LABEL] == str(self._directory.path))
-        # Release 0.3.0 set no directory label, so go by the container's bind mounts. A network
-        # holder has none, and is recognised through the other containers of its allocation.
-        shared = self._directory.allocations / _allocation_of(container) / SHARED
-        sources = {one.get("Source") for one in container["Mounts"] or ()}
-        return str(shared) in sources or await READERS.run(
-            os.access, shared.parent, os.F_OK
-        )
 
     async def _find(self, start: StartRequest, name: str) -> dict[str, Any] | None:
         found = await self._own(start.assignment.id)
