@@ -41,14 +41,12 @@ class ServicesSent(Record, frozen=True, kw_only=True):
     """The service instances that an agent registers, and the ids of those that it deregisters.
 
     `Replace` has the ids of allocations that lose all instances but those in this request.
-    `ConsulServices` has further instances, which count like `Services`. Agents of 0.12.0 send those
-    with the provider Consul there. `Session` is any number, which the agent draws anew when it
-    starts, and once it has given up on a request.
+    `Session` is any number, which the agent draws anew when it starts, and once it has given up on
+    a request.
     """
 
     secret_id: str = ""
     services: list[ServiceInstance] | None = None
-    consul_services: list[ServiceInstance] | None = None
     deregister: list[str] | None = None
     replace: list[str] | None = None
     session: int = 0

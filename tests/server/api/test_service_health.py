@@ -110,19 +110,15 @@ async def test_choose_moves_to_another_healthy_instance_when_the_chosen_one_fail
     assert sorted(seen) == [0, 1, 2]
 
 
-async def test_a_consul_service_is_registered_from_either_key(api):
-    """Agents of the previous release send such an instance under `ConsulServices`."""
+async def test_the_client_registers_a_consul_service(api):
     await run_job(api)
     (id_,) = api.replica.state().allocations
-    apart = instance_body(id_, Provider="consul")
 
     async with Client(f"http://127.0.0.1:{api.port}") as client:
         sent = [instance(id_, provider="consul")]
         await client.agents.update_services(NODE_ID, SECRET, sent)
-    body = {"SecretID": SECRET, "ConsulServices": [apart]}
-    await api.put(f"/v1/node/{NODE_ID}/services", body)
 
-    assert (await api.get("/v1/service/http")).each("Provider") == ["consul"] * 2
+    assert (await api.get("/v1/service/http")).each("Provider") == ["consul"]
 
 
 async def test_an_unknown_check_status_is_refused(api):

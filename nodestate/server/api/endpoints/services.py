@@ -268,8 +268,7 @@ async def delete_service(call: HttpCall) -> Reply:
 
 
 def _check_instance_count(body: object) -> None:
-    keys = ("Services", "ConsulServices", "Deregister", "Replace")
-    lists = (list_at(body, key) for key in keys)
+    lists = (list_at(body, key) for key in ("Services", "Deregister", "Replace"))
     limit = registry.INSTANCES_PER_CALL_MAX
     if sum(map(len, lists)) > limit:
         raise too_large("the number of instances", "instances per call", limit)
@@ -280,7 +279,7 @@ async def update_node_services(call: HttpCall) -> Reply:
     seen_index = call.backend.view.applied_index()
     sent = call.decoded(ServicesSent, _check_instance_count)
     await call.prepare_write(catches_up=False)
-    instances = (sent.services or []) + (sent.consul_services or [])
+    instances = sent.services or []
     for instance in instances:
         registry.check_instance(instance)
     index = await registry.update(
