@@ -1,6 +1,7 @@
 """Test doubles for what `server.py` hands to a package: time, ids, and a single server's log.
 
-They keep the promises of `clock.py` and `interfaces.py` without a network, a disk or real time.
+They keep the promises of `clock.py`, `interfaces.py` and `ports.py` without a network, a disk or
+real time.
 `FakeReplica` holds a state and applies commands through the real state machine; `FakeProposer`
 passes proposals to it.
 """

@@ -18,7 +18,7 @@ from cluster.inside.orders import (
 from cluster.inside.power_loss import Shadow
 from nodestate.clock import SystemClock
 from nodestate.config.settings import split_address
-from nodestate.interfaces import ConnectionHandler
+from nodestate.ports import ConnectionHandler
 from nodestate.replication.network import SystemListener, SystemNetwork
 
 

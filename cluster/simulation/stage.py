@@ -37,7 +37,8 @@ from nodestate.errors import (
     NodestateError,
     SnapshotError,
 )
-from nodestate.interfaces import Connection, ServerAddress
+from nodestate.interfaces import ServerAddress
+from nodestate.ports import Connection
 from nodestate.raft.messages import Message, SnapshotChunk
 from nodestate.raft.rules import quorum_size
 from nodestate.storage.encryption import KEYRING_FILE

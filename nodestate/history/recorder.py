@@ -32,7 +32,6 @@ from nodestate.history.chunks import Batch, Entry, Indexed, Packed, Span, Stored
 from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE, Erasures
 from nodestate.history.file import Bounds, HistoryFile, cost_of
 from nodestate.history.kinds import MEMBERS, RESTORE
-from nodestate.interfaces import Metrics
 from nodestate.model.command import (
     SERVER,
     AskOfMember,
@@ -41,6 +40,7 @@ from nodestate.model.command import (
     FinishRestore,
 )
 from nodestate.model.text import NANOSECONDS
+from nodestate.ports import Metrics
 from nodestate.watches.event_buffer import Attribution
 from nodestate.watches.watch import WatchKey
 

@@ -16,14 +16,6 @@ import msgspec
 
 from nodestate.clock import TIMER_GRAIN_S, Clock, Timer
 from nodestate.errors import JournalError
-from nodestate.interfaces import (
-    Connection,
-    ConnectionHandler,
-    Disk,
-    DiskFile,
-    Listener,
-    Network,
-)
 from nodestate.local.faults import CUT, FILL_DISK, KINDS
 from nodestate.local.switches import (
     FAULTS_NAME,
@@ -32,6 +24,14 @@ from nodestate.local.switches import (
     FaultsSeen,
     Switches,
     link_key,
+)
+from nodestate.ports import (
+    Connection,
+    ConnectionHandler,
+    Disk,
+    DiskFile,
+    Listener,
+    Network,
 )
 from nodestate.replication.network import UNACKED_MS_MAX
 from nodestate.wire.doctor import FaultShown

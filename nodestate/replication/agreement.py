@@ -18,7 +18,7 @@ import structlog
 from nodestate.clock import Clock, in_slices
 from nodestate.errors import StateDisagreementError
 from nodestate.fsm.state import State
-from nodestate.interfaces import Metrics, Spawner
+from nodestate.ports import Metrics, Spawner
 from nodestate.raft.messages import Digests, DigestVerdict, Send, StateDigest
 
 KEPT_MAX: Final = 8

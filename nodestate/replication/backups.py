@@ -18,8 +18,8 @@ from nodestate.config.backup_keys import NO_PUBLIC_KEY, lacks_public_key
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NodestateError, SnapshotError
 from nodestate.fsm.state import State
-from nodestate.interfaces import Metrics
 from nodestate.model.text import NANOSECONDS
+from nodestate.ports import Metrics
 from nodestate.replication.replica import Replica
 from nodestate.replication.sealed_keys import save_with_keys
 from nodestate.storage.backups import BackupDirectory, BackupFile

@@ -19,8 +19,8 @@ import structlog
 from nodestate.clock import Clock
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.interfaces import Metrics, Spawner
 from nodestate.model.text import NANOSECONDS, format_duration
+from nodestate.ports import Metrics, Spawner
 from nodestate.replication.leader_calls import CLOCK
 from nodestate.replication.replica import Replica
 

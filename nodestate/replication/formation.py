@@ -11,7 +11,8 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from nodestate.errors import CorruptRecordError, FormationError, JournalError
-from nodestate.interfaces import DirectoryIdentity, ServerAddress
+from nodestate.interfaces import ServerAddress
+from nodestate.ports import DirectoryIdentity
 from nodestate.raft import entries
 from nodestate.raft.messages import Formation
 from nodestate.storage.identity import check_cluster

@@ -42,8 +42,9 @@ from nodestate.errors import (
 from nodestate.formats.texts import key_words
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import newest_root_key
-from nodestate.interfaces import Disk, StateView
+from nodestate.interfaces import StateView
 from nodestate.model.variable import Variable
+from nodestate.ports import Disk
 from nodestate.storage.encryption import KEY_BYTES, KEYRING_FILE, Cipher, ciphers_in
 from nodestate.watches.watch import Watch, table_key
 from nodestate.wire.problems import NO_LEADER, Problem, ProblemError

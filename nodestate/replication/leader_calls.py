@@ -24,7 +24,7 @@ from nodestate.errors import (
     OutcomeUnknownError,
     TooBusyError,
 )
-from nodestate.interfaces import Spawner
+from nodestate.ports import Spawner
 from nodestate.raft.core import NO_LEADER, Engine
 from nodestate.raft.messages import (
     TOO_MANY_PEER_REQUESTS,

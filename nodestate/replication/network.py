@@ -21,7 +21,7 @@ from nodestate.errors import (
     PeerRefusedError,
     listening_reason,
 )
-from nodestate.interfaces import Connection, ConnectionHandler
+from nodestate.ports import Connection, ConnectionHandler
 from nodestate.system.portable import end_when_silent
 from nodestate.system.resolving import NameResolver
 from nodestate.tls.contexts import PeerTls

@@ -23,15 +23,9 @@ from nodestate.clock import Clock, IdSource
 from nodestate.config.listening import listen_address
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import ConfigError
-from nodestate.interfaces import (
-    UNKNOWN_RELEASE,
-    Disk,
-    Metrics,
-    Network,
-    ServerAddress,
-    Spawner,
-)
+from nodestate.interfaces import UNKNOWN_RELEASE, ServerAddress
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.ports import Disk, Metrics, Network, Spawner
 from nodestate.raft.core import Engine
 from nodestate.raft.members import MemberEntry
 from nodestate.raft.messages import (

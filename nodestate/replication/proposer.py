@@ -20,7 +20,6 @@ from nodestate.errors import (
     TooBusyError,
 )
 from nodestate.fsm import machine
-from nodestate.interfaces import Metrics
 from nodestate.model.command import ApplyPlan, Command, RaiseVersion, ReportAllocations
 from nodestate.model.outcome import Accepted, IdempotencyKey, Outcome, Refused
 from nodestate.model.versions import (
@@ -29,6 +28,7 @@ from nodestate.model.versions import (
     is_live,
     without_newer_fields,
 )
+from nodestate.ports import Metrics
 from nodestate.raft import entries
 from nodestate.raft.core import NO_LEADER
 from nodestate.raft.messages import TOO_MANY_PROPOSALS, not_taken

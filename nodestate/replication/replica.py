@@ -24,19 +24,11 @@ from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
 from nodestate.history import copying
 from nodestate.history.recorder import HISTORY_KEY, History
-from nodestate.interfaces import (
-    Disk,
-    LeadershipStatus,
-    Metrics,
-    Network,
-    Recovery,
-    Role,
-    ServerAddress,
-    Spawner,
-)
+from nodestate.interfaces import LeadershipStatus, Recovery, Role, ServerAddress
 from nodestate.model.command import AskOfMember, CollectGarbage, FinishRestore
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin
+from nodestate.ports import Disk, Metrics, Network, Spawner
 from nodestate.raft import entries
 from nodestate.raft.core import Engine, EngineConfig, EnginePorts, Timeouts
 from nodestate.raft.entries import Envelope, Noop

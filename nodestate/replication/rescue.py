@@ -18,7 +18,7 @@ import structlog
 
 from nodestate.clock import Clock
 from nodestate.errors import JournalError, SnapshotError
-from nodestate.interfaces import DirectoryIdentity, Disk, Metrics
+from nodestate.ports import DirectoryIdentity, Disk, Metrics
 from nodestate.replication.snapshotting import NOT_IN_TIME, Snapshotting
 from nodestate.replication.wipes import is_wiped, mark_if_wiped
 from nodestate.storage.identity import IDENTITY_FILE, encode_identity

@@ -16,7 +16,7 @@ import structlog
 from nodestate.clock import Backoff, Clock, Timer, wait_or_set
 from nodestate.errors import JournalError, NodestateError, SnapshotError
 from nodestate.fsm.state import State
-from nodestate.interfaces import Metrics, Spawner
+from nodestate.ports import Metrics, Spawner
 from nodestate.raft.messages import CHUNK_BYTES_MAX, Send, SnapshotChunk, SnapshotReply
 from nodestate.storage.snapshots import Receiving, SnapshotInfo, SnapshotStore
 

@@ -22,7 +22,8 @@ from nodestate.clock import Backoff, Clock, wait_or_set
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.state import State
-from nodestate.interfaces import LogEnds, Metrics, SavedSnapshot, Spawner
+from nodestate.interfaces import LogEnds, SavedSnapshot
+from nodestate.ports import Metrics, Spawner
 from nodestate.raft.core import Engine
 from nodestate.raft.members import ClusterImage, decode_image, encode_image
 from nodestate.raft.messages import Formation, Send, SnapshotChunk, SnapshotReply

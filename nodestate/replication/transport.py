@@ -16,15 +16,9 @@ import structlog
 from nodestate.clock import Backoff, Clock, IdSource, Timer, wait_or_set
 from nodestate.config.settings import split_address
 from nodestate.errors import FrameError, PeerRefusedError
-from nodestate.interfaces import (
-    Connection,
-    Listener,
-    Metrics,
-    Network,
-    ServerAddress,
-    Spawner,
-)
+from nodestate.interfaces import ServerAddress
 from nodestate.model.versions import OLDEST_LIVE_VERSION
+from nodestate.ports import Connection, Listener, Metrics, Network, Spawner
 from nodestate.raft.messages import (
     PROTOCOL_VERSION,
     Hello,

@@ -14,7 +14,7 @@ import structlog
 
 from nodestate.errors import JournalError
 from nodestate.history import file as history
-from nodestate.interfaces import Disk
+from nodestate.ports import Disk
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.encryption import KEYRING_FILE

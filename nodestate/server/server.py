@@ -35,11 +35,11 @@ from nodestate.fsm.erasures import last_erasure_index
 from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE
 from nodestate.history.file import HistoryFile
 from nodestate.history.recorder import History
-from nodestate.interfaces import Disk, Network
 from nodestate.languages.hcl import parser
 from nodestate.languages.query import expressions
 from nodestate.model.encoding import encode_json
 from nodestate.planning.randomness import NodeOrder, shuffled
+from nodestate.ports import Disk, Network
 from nodestate.replication.administration import Administration
 from nodestate.replication.backups import Backups
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper

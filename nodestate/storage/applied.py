@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from nodestate.errors import JournalError
-from nodestate.interfaces import Disk, MappedFile
+from nodestate.ports import Disk, MappedFile
 
 log = structlog.get_logger(__name__)
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from nodestate.interfaces import DirectoryIdentity
+from nodestate.ports import DirectoryIdentity
 from nodestate.storage.identity import IDENTITY_FILE, is_foreign
 from nodestate.system.portable import list_directory, sync_all
 

@@ -1,4 +1,4 @@
-"""Implements `interfaces.Disk` with the real files in one server's data directory.
+"""Implements `ports.Disk` with the real files in one server's data directory.
 
 Apart from the history, only this module writes to that directory. Every `OSError` becomes a
 `JournalError` that names the file and the operation.
@@ -22,7 +22,7 @@ from typing import Final, override
 import structlog
 
 from nodestate.errors import JournalError, UnsyncedNameError, system_reason
-from nodestate.interfaces import DirectoryIdentity, DiskFile, FileStamp
+from nodestate.ports import DirectoryIdentity, DiskFile, FileStamp
 from nodestate.storage.directory import DIRECTORY_MODE, Directory
 from nodestate.storage.room import Room
 from nodestate.storage.snapshot_events import EVENT_FILE_NAME

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from nodestate.clock import IdSource
 from nodestate.errors import FormationError
-from nodestate.interfaces import DirectoryIdentity, Disk
+from nodestate.ports import DirectoryIdentity, Disk
 from nodestate.storage.snapshot_format import NEWER
 
 IDENTITY_FILE: Final = "identity"

@@ -28,7 +28,7 @@ import structlog
 
 from nodestate.clock import Clock, Timer, Wakeup
 from nodestate.errors import CorruptRecordError, JournalError
-from nodestate.interfaces import Disk, DiskFile, FileStamp, Metrics
+from nodestate.ports import Disk, DiskFile, FileStamp, Metrics
 from nodestate.storage.records import (
     ENTRY_OVERHEAD_BYTES,
     PAYLOAD_BYTES_MAX,

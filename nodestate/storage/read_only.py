@@ -33,7 +33,7 @@ class OpenFile(Protocol):
 
 
 class ReadableDirectory(Protocol):
-    """The part of `interfaces.Disk` that reads. Each method raises `JournalError`."""
+    """The part of `ports.Disk` that reads. Each method raises `JournalError`."""
 
     def names(self) -> list[str]: ...
 

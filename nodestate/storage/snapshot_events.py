@@ -8,8 +8,8 @@ import structlog
 
 from nodestate.clock import Clock, Pace
 from nodestate.errors import JournalError, SnapshotError
-from nodestate.interfaces import Disk
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
+from nodestate.ports import Disk
 from nodestate.storage.snapshot_format import (
     FRAME_BYTES,
     SnapshotEncoder,

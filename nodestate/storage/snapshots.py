@@ -20,8 +20,9 @@ from nodestate.clock import Clock, Pace
 from nodestate.errors import JournalError, RequestError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader, encode_pieces
 from nodestate.fsm.state import State
-from nodestate.interfaces import Disk, SavedSnapshot, StagedFile, UploadedSnapshot
+from nodestate.interfaces import SavedSnapshot, UploadedSnapshot
 from nodestate.model.job import JOB_COUNT_MAX
+from nodestate.ports import Disk, StagedFile
 from nodestate.storage.snapshot_format import (
     FRAME_BYTES,
     OPENING_BYTES_MAX,

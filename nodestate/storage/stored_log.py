@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from nodestate.interfaces import DirectoryIdentity
+from nodestate.ports import DirectoryIdentity
 from nodestate.storage.applied import APPLIED_FILE, decode_mark
 from nodestate.storage.identity import IDENTITY_FILE, LostIdentityError, decode_identity
 from nodestate.storage.journal_reader import FaultFound, JournalReader

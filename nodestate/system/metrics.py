@@ -148,7 +148,7 @@ class ServerMetrics(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
 
 
 class MetricsRegistry:
-    """Holds all metrics of one server, and renders them; implements `interfaces.Metrics`."""
+    """Holds all metrics of one server, and renders them; implements `ports.Metrics`."""
 
     def __init__(self) -> None:
         self._counters: list[tuple[_Declared, _Counter]] = []

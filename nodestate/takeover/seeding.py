@@ -21,7 +21,7 @@ from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, JournalError, system_reason
 from nodestate.fsm.state import State
-from nodestate.interfaces import DirectoryIdentity
+from nodestate.ports import DirectoryIdentity
 from nodestate.raft.members import (
     ClusterImage,
     Configuration,

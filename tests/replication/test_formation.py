@@ -4,7 +4,8 @@ import msgspec
 import pytest
 
 from nodestate.errors import FormationError, JournalError
-from nodestate.interfaces import DirectoryIdentity, ServerAddress
+from nodestate.interfaces import ServerAddress
+from nodestate.ports import DirectoryIdentity
 from nodestate.raft import entries
 from nodestate.raft.messages import Formation
 from nodestate.replication.formation import (

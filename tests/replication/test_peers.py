@@ -12,8 +12,9 @@ from structlog.testing import capture_logs
 from nodestate import __version__
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import ConfigError
-from nodestate.interfaces import DirectoryIdentity, ServerAddress
+from nodestate.interfaces import ServerAddress
 from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
+from nodestate.ports import DirectoryIdentity
 from nodestate.raft.members import Configuration, MemberEntry
 from nodestate.raft.messages import (
     PROTOCOL_VERSION,

@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import CapturingLogger
 
 from nodestate.errors import CorruptRecordError, JournalError
-from nodestate.interfaces import DirectoryIdentity
+from nodestate.ports import DirectoryIdentity
 from nodestate.replication.rescue import CHECK_S, NOT_SAVED
 from nodestate.replication.wipes import mark_if_wiped, set_rescue_aside
 from nodestate.storage.disk import SystemDisk

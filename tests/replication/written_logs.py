@@ -4,10 +4,10 @@ from itertools import count
 
 from nodestate.fsm import machine
 from nodestate.fsm.snapshot import encode_pieces
-from nodestate.interfaces import DirectoryIdentity
 from nodestate.model.command import PurgeNodes, RaiseVersion, SetEligibility
 from nodestate.model.outcome import Origin
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.ports import DirectoryIdentity
 from nodestate.raft import entries as bodies
 from nodestate.storage.applied import AppliedFile
 from nodestate.storage.identity import IDENTITY_FILE, encode_identity

@@ -5,7 +5,7 @@ after one end has closed.
 import asyncio
 import random
 
-from nodestate.interfaces import Connection
+from nodestate.ports import Connection
 from nodestate.testing.simulated import loop
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
 from nodestate.testing.simulated.network import SimulatedNetwork

@@ -8,7 +8,7 @@ import msgspec
 
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import advice_if_open, is_rpc_open, warning_about_agents
-from nodestate.interfaces import Disk
+from nodestate.ports import Disk
 from nodestate.tls.contexts import authorities_expire_at_s, warnings_about_names
 
 DISK_S_MAX: Final = 1.0

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from nodestate.clock import in_slices
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES
-from nodestate.interfaces import Metrics
 from nodestate.model.command import CompleteDrains, MarkAllocations
 from nodestate.model.outcome import Refused
 from nodestate.planning.drains import (
@@ -18,6 +17,7 @@ from nodestate.planning.drains import (
     plan_drains,
 )
 from nodestate.planning.guard import of_node, of_owner
+from nodestate.ports import Metrics
 from nodestate.server.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 
 REST_S_MIN: Final = 0.02

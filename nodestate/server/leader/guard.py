@@ -15,12 +15,13 @@ from structlog.typing import FilteringBoundLogger
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import JOBS, NODES
-from nodestate.interfaces import Counter, StateView
+from nodestate.interfaces import StateView
 from nodestate.model.job import Job
 from nodestate.model.node import Node
 from nodestate.model.node_id import hyphenated
 from nodestate.model.outcome import Trouble
 from nodestate.planning.guard import Guard, Subject
+from nodestate.ports import Counter
 
 SERVICE_FAILED: Final = "leader service failed"
 NO_PROGRESS: Final = "its writes fail, or have no effect"

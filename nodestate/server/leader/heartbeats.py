@@ -16,7 +16,6 @@ from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.buckets import NodeKind, node_kind
 from nodestate.fsm.nodes import HEARTBEAT_MISSED, IN_DOUBT
 from nodestate.fsm.state import State
-from nodestate.interfaces import Metrics
 from nodestate.model.command import SERVER, MissHeartbeats, UpdateNodeStatus
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.node_id import hyphenated
@@ -37,6 +36,7 @@ from nodestate.model.outcome import (
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.doubts import Judgement
 from nodestate.planning.guard import of_node
+from nodestate.ports import Metrics
 from nodestate.server.leader.contacts import TIMERS, Contacts
 from nodestate.server.leader.doubts import Doubts
 from nodestate.server.leader.periods import Periods

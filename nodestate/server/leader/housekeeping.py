@@ -28,7 +28,6 @@ from nodestate.fsm.state import (
     SETTINGS,
     State,
 )
-from nodestate.interfaces import Metrics
 from nodestate.model.command import (
     SERVER,
     AbandonRestore,
@@ -51,6 +50,7 @@ from nodestate.model.versions import (
 )
 from nodestate.planning.garbage import ANY_AGE, Ages, Sweep, plan_garbage
 from nodestate.planning.guard import Subject, of_owner
+from nodestate.ports import Metrics
 from nodestate.server.leader.term import TERM_OVER, LeaderService, LeaderTerm
 
 REST_S_MIN: Final = 0.02

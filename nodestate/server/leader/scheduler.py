@@ -19,7 +19,6 @@ from nodestate.clock import Pace, give_way, in_slices
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.machine import SLICED_EVENTS_MIN
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS, State
-from nodestate.interfaces import Metrics
 from nodestate.model.allocation import DISK_CANNOT_FOLLOW
 from nodestate.model.command import (
     SERVER,
@@ -54,6 +53,7 @@ from nodestate.planning.scheduling import (
 )
 from nodestate.planning.vacancies import Endings, OrdinaryWrites, find_vacancies
 from nodestate.planning.views import JobViews
+from nodestate.ports import Metrics
 from nodestate.server.leader.blocked import BlockedEvaluations, EndedWaits
 from nodestate.server.leader.broker import (
     DELIVERIES_MAX,

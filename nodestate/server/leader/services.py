@@ -10,7 +10,7 @@ from structlog.typing import FilteringBoundLogger
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.state import SETTINGS
-from nodestate.interfaces import Leadership, Metrics, Proposer, StateView
+from nodestate.interfaces import Leadership, Proposer, StateView
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node_rule import Standing
 from nodestate.model.outcome import (
@@ -29,6 +29,7 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.planning.randomness import NodeOrder, shuffled
+from nodestate.ports import Metrics
 from nodestate.replication.keyring import Keyring
 from nodestate.server.leader.conditions import ConditionExpiry
 from nodestate.server.leader.contacts import TIMERS

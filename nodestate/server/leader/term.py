@@ -13,13 +13,14 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
-from nodestate.interfaces import Counter, Proposer, StateView
+from nodestate.interfaces import Proposer, StateView
 from nodestate.model.command import Command
 from nodestate.model.outcome import NotAnswered, Outcome
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.guard import UNGUARDED, Guard, Subject
 from nodestate.planning.randomness import NodeOrder, shuffled
+from nodestate.ports import Counter
 from nodestate.server.leader.guard import ServiceGuard
 from nodestate.watches.watch import Waiter, Watch, table_key
 

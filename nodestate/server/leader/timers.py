@@ -4,9 +4,10 @@ from itertools import islice
 from math import ceil, floor, inf
 from typing import Final
 
-from nodestate.interfaces import OUTAGE_S_MIN, Counter
+from nodestate.interfaces import OUTAGE_S_MIN
 from nodestate.model.node import NodeKey
 from nodestate.model.text import NANOSECONDS
+from nodestate.ports import Counter
 from nodestate.server.leader.term import LeaderTerm
 
 TICK_S: Final = 0.25

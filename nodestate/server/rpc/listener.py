@@ -9,7 +9,7 @@ from typing import Final, override
 
 from nodestate.config.listening import listen_address
 from nodestate.errors import ConfigError, FrameError, listening_reason
-from nodestate.interfaces import Spawner
+from nodestate.ports import Spawner
 from nodestate.rpc.codec import STREAMING, TLS, YAMUX, decode
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
 from nodestate.server.calls.caller import Backend

@@ -15,8 +15,8 @@ import msgspec
 
 from nodestate.clock import Clock, IdSource, Timer
 from nodestate.errors import NodestateError, TooBusyError
-from nodestate.interfaces import Spawner
 from nodestate.model.node import NodeKey
+from nodestate.ports import Spawner
 from nodestate.rpc.connection import Stream
 from nodestate.rpc.values import READ_BYTES_MAX
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from nodestate.errors import JournalError
-from nodestate.interfaces import DirectoryIdentity, DiskFile, FileStamp
+from nodestate.ports import DirectoryIdentity, DiskFile, FileStamp
 
 PAGE_BYTES: Final = 512
 MAPPED_VERSIONS_MAX: Final = 8

@@ -14,7 +14,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Final
 
-from nodestate.interfaces import Connection, ConnectionHandler
+from nodestate.ports import Connection, ConnectionHandler
 from nodestate.testing.simulated.loop import Process
 
 DELAY_S_MAX: Final = 0.004
@@ -255,7 +255,7 @@ def _finish(future: asyncio.Future[None]) -> None:
 
 
 class NetworkView:
-    """One server's access to the simulated network; implements `interfaces.Network`."""
+    """One server's access to the simulated network; implements `ports.Network`."""
 
     def __init__(
         self, network: SimulatedNetwork, server_id: str, context: Context | None

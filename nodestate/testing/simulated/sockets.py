@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from typing import Any, Final, override
 
-from nodestate.interfaces import Connection
+from nodestate.ports import Connection
 from nodestate.testing.simulated.loop import VirtualTimeLoop
 from nodestate.testing.simulated.network import NetworkView, SimulatedNetwork
 
