@@ -23,7 +23,7 @@ from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.replica import Replica
 from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from nodestate.replication.snapshotting import Compactor, Snapshotting
-from nodestate.storage import applied, journal, records
+from nodestate.storage import applied, journal, journal_recovery, records
 from nodestate.storage.journal import Journal
 from nodestate.storage.snapshots import SnapshotStore
 
@@ -43,20 +43,21 @@ def cuts_off_what_is_damaged(patch: Patches) -> None:
         return scan(data, number, position)._replace(synced=0)
 
     patch.put(records, "_furthest_synced", lambda *_: 0)
-    patch.put(journal, "scan_segment", mutant)
-    patch.put(journal, "_check_durable", lambda *_: None)
+    patch.put(journal_recovery, "scan_segment", mutant)
+    patch.put(journal_recovery, "_check_durable", lambda *_: None)
 
 
 @flaw(MEMORY, seeds=0)
 def takes_a_lost_end_for_a_torn_one(patch: Patches) -> None:
     """Recovery ignores the file `durable`, so a lost segment goes unnoticed."""
-    patch.put(journal, "_check_durable", lambda *_: None)
+    patch.put(journal_recovery, "_check_durable", lambda *_: None)
 
 
 @flaw(MEMORY, "disks", 200)
 def overlooks_lost_sectors(patch: Patches) -> None:
     """Nothing notes how far the journal is durable, so its last sectors can vanish."""
-    patch.put(journal, "encode_durable", lambda _: records.encode_durable(0))
+    for module in (journal, journal_recovery):
+        patch.put(module, "encode_durable", lambda _: records.encode_durable(0))
 
 
 @flaw(DURABLE, "links", 200)

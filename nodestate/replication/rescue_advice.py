@@ -7,7 +7,8 @@ from pathlib import Path
 
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.encryption import KEYRING_FILE
-from nodestate.storage.journal import DURABLE_FILE, ShortJournalError
+from nodestate.storage.journal_recovery import ShortJournalError
+from nodestate.storage.records import DURABLE_FILE
 from nodestate.storage.snapshot_format import parse_name
 
 

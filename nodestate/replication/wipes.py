@@ -19,7 +19,7 @@ from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.encryption import KEYRING_FILE
 from nodestate.storage.identity import IDENTITY_FILE
-from nodestate.storage.journal import DURABLE_FILE, present_segments
+from nodestate.storage.records import DURABLE_FILE, present_segments
 from nodestate.storage.snapshot_events import EVENT_FILE_NAME
 from nodestate.storage.snapshot_format import parse_name
 from nodestate.system.portable import may_exist

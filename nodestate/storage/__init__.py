@@ -1,6 +1,7 @@
 """Stores a server's durable data in its data directory: the journal and the snapshots.
 
-- `journal` is the write-ahead log, and `records` is its format.
+- `journal` is the write-ahead log, and `records` is its format. `journal_recovery` reads it when
+  a server starts.
 - `snapshots` is the store of snapshot files, and `snapshot_format` is their format.
   `snapshot_events` keeps the newest events beside them, and `backups` copies snapshots to another
   directory.

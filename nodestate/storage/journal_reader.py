@@ -12,9 +12,9 @@ import msgspec
 
 from nodestate.errors import JournalError
 from nodestate.model.text import nomad_name
-from nodestate.storage.journal import DURABLE_FILE, present_segments, segment_name
 from nodestate.storage.read_only import NoJournalError, OpenFile, ReadableDirectory
 from nodestate.storage.records import (
+    DURABLE_FILE,
     RECORD_BYTES_MIN,
     JournalRecord,
     RecordFault,
@@ -23,8 +23,10 @@ from nodestate.storage.records import (
     decode_durable,
     decode_record,
     decode_segment,
+    present_segments,
     record_bytes,
     scan_segment,
+    segment_name,
 )
 
 PIECE_BYTES: Final = 16 << 10

@@ -9,8 +9,10 @@ last a closing mark: a `SYNCED` record, which the next write overwrites. `scan_s
 much of a damaged segment can be used.
 """
 
+import re
 import struct
 import zlib
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Annotated, Final, NamedTuple
 
@@ -27,9 +29,11 @@ PAYLOAD_BYTES_MAX: Final = 16 << 20
 It is twice what a network frame may carry, so that any entry from a peer can be stored.
 """
 VOTE_BYTES_MAX: Final = 255
+DURABLE_FILE: Final = "durable"
 
 Natural = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 
+_SEGMENT_NAME: Final = re.compile(r"^journal-(\d{8})\.log$")
 _MAGIC: Final = b"\xf1nsR"
 _HEADER: Final = struct.Struct("<4sIIBQQ")
 _PLACE: Final = struct.Struct("<QQ")
@@ -138,6 +142,15 @@ class SegmentScan(NamedTuple):
     def is_blank(self) -> bool:
         """Say whether nothing was ever written to the segment."""
         return self.used == 0
+
+
+def segment_name(number: int) -> str:
+    return f"journal-{number:08d}.log"
+
+
+def present_segments(names: Sequence[str]) -> list[int]:
+    """Return the numbers of the segments among the files, in order."""
+    return sorted(int(match[1]) for match in map(_SEGMENT_NAME.match, names) if match)
 
 
 def encode_record(

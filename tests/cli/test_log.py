@@ -20,7 +20,7 @@ from nodestate.raft.messages import Formation
 from nodestate.replication.inspection import DISCARDED
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.identity import IDENTITY_FILE
-from nodestate.storage.journal import segment_name
+from nodestate.storage.records import segment_name
 from tests.build import key
 from tests.cli.conftest import cells, run_command
 from tests.replication.written_logs import (

@@ -9,7 +9,7 @@ import pytest
 
 from nodestate.raft.entries import NOOP_BODY
 from nodestate.storage.disk import LOCK_NAME, SystemDisk
-from nodestate.storage.journal import segment_name
+from nodestate.storage.records import segment_name
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.cli.conftest import NO_SERVER, Ran, cells, run_at, run_command
 from tests.replication.journals import entries, written

@@ -16,8 +16,8 @@ from nodestate.client import SyncClient
 from nodestate.fsm.digests import Digester
 from nodestate.replication.agreement import SHOWN_LENGTH
 from nodestate.replication.log_rows import SideBySide
-from nodestate.storage.journal import segment_name
 from nodestate.storage.read_only import ReadOnlyDirectory
+from nodestate.storage.records import segment_name
 from tests.cli.conftest import run_command
 from tests.cluster.running import STEADY
 from tests.local.running import DONE_S, NODESTATE, running_up

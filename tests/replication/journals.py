@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from nodestate.errors import CorruptRecordError
-from nodestate.storage.journal import DURABLE_FILE, Journal, recover
-from nodestate.storage.records import Entry
+from nodestate.storage.journal import Journal
+from nodestate.storage.journal_recovery import recover
+from nodestate.storage.records import DURABLE_FILE, Entry
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, FakeMetrics
 

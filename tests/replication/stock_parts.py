@@ -25,8 +25,9 @@ from nodestate.replication.replica import Replica
 from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from nodestate.replication.snapshotting import Compactor
 from nodestate.replication.transport import PeerTransport
-from nodestate.storage import disk as disks, journal, records
-from nodestate.storage.journal import Journal, Recovered
+from nodestate.storage import disk as disks, journal_recovery, records
+from nodestate.storage.journal import Journal
+from nodestate.storage.journal_recovery import Recovered
 from nodestate.storage.records import LogBase, RecordKind, encode_snapshot_mark
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.testing.simulated.disk import MemoryFile
@@ -70,8 +71,8 @@ def ask_for_no_checksum(patch):
 
 def take_damage_for_the_end(patch):
     """Take damage in the journal for its end, and lose the term, vote and entries after it (F6)."""
-    patch.setattr(journal, "_check_segment", lambda *_: None)
-    patch.setattr(journal, "_check_durable", lambda *_: None)
+    patch.setattr(journal_recovery, "_check_segment", lambda *_: None)
+    patch.setattr(journal_recovery, "_check_durable", lambda *_: None)
 
 
 def take_a_lost_log_for_none(patch):
@@ -155,7 +156,7 @@ def begin_without_what_is_gone(patch):
     """Start with an empty log and state when the beginning of the log is missing (F8)."""
 
     def present(names, _):
-        return journal.present_segments(names)
+        return records.present_segments(names)
 
     def begin_anew(self, snapshot):
         self.base = LogBase(0, 0)
@@ -163,7 +164,7 @@ def begin_without_what_is_gone(patch):
         self.positions.clear()
         return ""
 
-    patch.setattr(journal, "_segment_numbers", present)
+    patch.setattr(journal_recovery, "_segment_numbers", present)
     patch.setattr(Recovered, "settle_base", begin_anew)
     take_a_lost_log_for_none(patch)
 

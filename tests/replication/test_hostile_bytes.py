@@ -13,7 +13,8 @@ from nodestate.raft.messages import (
     message_reader,
 )
 from nodestate.storage.identity import IDENTITY_FILE, load_identity
-from nodestate.storage.journal import recover, segment_name
+from nodestate.storage.journal_recovery import recover
+from nodestate.storage.records import segment_name
 from nodestate.storage.snapshot_format import SnapshotMeta, snapshot_name
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk

@@ -17,8 +17,7 @@ from nodestate.replication.inspection import (
     FaultFound,
     read_entries,
 )
-from nodestate.storage.journal import DURABLE_FILE, segment_name
-from nodestate.storage.records import Entry, LogBase
+from nodestate.storage.records import DURABLE_FILE, Entry, LogBase, segment_name
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import (
     SEGMENT_BYTES,

@@ -16,8 +16,8 @@ from nodestate.replication.log_rows import SETTLING_S, UNKNOWN_FATE, SideBySide
 from nodestate.replication.replay import TOO_OLD, Replay
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.identity import IDENTITY_FILE
-from nodestate.storage.journal import segment_name
 from nodestate.storage.read_only import ReadOnlyDirectory
+from nodestate.storage.records import segment_name
 from tests.build import new_state
 from tests.replication.written_logs import (
     NOOP,

@@ -15,7 +15,7 @@ from nodestate.replication.rescue import CHECK_S, NOT_SAVED
 from nodestate.replication.wipes import mark_if_wiped, set_rescue_aside
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.identity import encode_identity
-from nodestate.storage.journal import segment_name
+from nodestate.storage.records import segment_name
 from nodestate.storage.snapshot_format import parse_name
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.clusters import register, servers, with_cluster

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.replication.rescue_advice import import_advice, rescue_advice
-from nodestate.storage.journal import ShortJournalError
+from nodestate.storage.journal_recovery import ShortJournalError
 
 OLDER = f"snapshot-{9:020}-2.snap"
 NEWER = f"snapshot-{10:020}-2.snap"

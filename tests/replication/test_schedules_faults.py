@@ -16,8 +16,13 @@ from nodestate.raft.followers import Followers, LeaderState
 from nodestate.raft.members import MemberEntry
 from nodestate.raft.messages import SnapshotReply
 from nodestate.replication.snapshotting import KEPT, Capture, Compactor, Limits
-from nodestate.storage.journal import present_segments, recover, segment_name
-from nodestate.storage.records import RECORD_BYTES_MIN, LogBase
+from nodestate.storage.journal_recovery import recover
+from nodestate.storage.records import (
+    RECORD_BYTES_MIN,
+    LogBase,
+    present_segments,
+    segment_name,
+)
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.build import new_state

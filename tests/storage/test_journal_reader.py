@@ -5,10 +5,14 @@ from contextlib import closing
 import pytest
 
 from nodestate.errors import JournalError
-from nodestate.storage.journal import DURABLE_FILE, segment_name
 from nodestate.storage.journal_reader import PIECE_BYTES, FaultFound, JournalReader
 from nodestate.storage.read_only import ReadOnlyDirectory
-from nodestate.storage.records import RecordKind, decode_entry
+from nodestate.storage.records import (
+    DURABLE_FILE,
+    RecordKind,
+    decode_entry,
+    segment_name,
+)
 from nodestate.testing.simulated.disk import MemoryDisk, MemoryFile
 from tests.replication.journals import (
     SEGMENT_BYTES,

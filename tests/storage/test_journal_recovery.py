@@ -7,8 +7,9 @@ import struct
 import pytest
 
 from nodestate.errors import CorruptRecordError, JournalError
-from nodestate.storage.journal import DURABLE_FILE, recover, segment_name
+from nodestate.storage.journal_recovery import recover
 from nodestate.storage.records import (
+    DURABLE_FILE,
     Entry,
     HardState,
     LogBase,
@@ -17,6 +18,7 @@ from nodestate.storage.records import (
     encode_record,
     encode_segment,
     encode_truncation,
+    segment_name,
 )
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import (

@@ -6,10 +6,9 @@ from contextlib import closing
 import pytest
 
 from nodestate.errors import JournalError
-from nodestate.storage.journal import segment_name
 from nodestate.storage.journal_reader import JournalReader
 from nodestate.storage.read_only import ReadOnlyDirectory
-from nodestate.storage.records import FORMAT_VERSION
+from nodestate.storage.records import FORMAT_VERSION, segment_name
 from nodestate.storage.stored_log import READINGS_BETWEEN_CHECKS, Fate, StoredLog
 from tests.replication.journals import SEGMENT_BYTES, entries
 from tests.replication.written_logs import Server
