@@ -11,6 +11,7 @@
 and retries, and `connections.Connections` makes one attempt. `messages` has the request
 and the reply, `reads` has the watches, and `lookout` moves reads away from a silent server.
 `servers` finds the servers behind a name, and `long_waits` makes long waits of short requests.
+`sync` wraps each method as a blocking one, which runs on a `loop_thread`.
 `transport.judge` has the retry rules:
 
 - a read may be retried on any server;

@@ -19,7 +19,7 @@ from nodestate.agents.devices import parse_device
 from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import connections_needed
 from nodestate.agents.identities import FIRST_ADDRESS, FleetSpec, identities
-from nodestate.client import SyncClient, sync
+from nodestate.client import SyncClient, loop_thread
 from nodestate.client.acl import TokenSpec
 from nodestate.client.times import in_seconds
 from nodestate.clock import Clock, SystemClock, SystemIdSource
@@ -102,7 +102,9 @@ class Cluster(HttpFaults):
         self.servers = Servers(processes, self._choose, poll_s, self.token)
         self.client: SyncClient = self.servers.client
         # The proxies have their own event loop, because a test may close and reopen the client's.
-        self._loop = sync.LoopThread(closing=self.servers.close, new_loop=UnsharedLoop)
+        self._loop = loop_thread.LoopThread(
+            closing=self.servers.close, new_loop=UnsharedLoop
+        )
         super().__init__(self._loop.run, *self.servers.proxies.values())
         self._first_nodes: list[Node] = []
         self._first_index = 1

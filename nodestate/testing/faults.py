@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypedDict, Unpack
 from urllib.parse import urlsplit
 
-from nodestate.client.sync import LoopThread
+from nodestate.client.loop_thread import LoopThread
 from nodestate.client.times import in_seconds
 from nodestate.local.processes import release_ports, take_free_ports
 from nodestate.testing.forks import UnsharedLoop

@@ -9,7 +9,7 @@ import pytest
 
 from nodestate.client import Client, LockBusyError, LockLostError, SyncClient, SyncLock
 from nodestate.client.locks import Lock, LockCalls
-from nodestate.client.sync import LoopThread
+from nodestate.client.loop_thread import LoopThread
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 from nodestate.wire.variables import LockShown, VariableShown, VariableStub

@@ -15,7 +15,7 @@ import weakref
 import pytest
 
 from nodestate.client import NOW, Client, Reading, SyncClient
-from nodestate.client.sync import LoopThread
+from nodestate.client.loop_thread import LoopThread
 from nodestate.errors import ResponseError
 from tests.rows import assert_rows
 from tests.scripted_server import NODE_ID, Answer, node, scripted_server

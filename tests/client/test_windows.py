@@ -14,7 +14,7 @@ from aiohttp.test_utils import RawTestServer
 
 from nodestate import client_tls
 from nodestate.__main__ import main
-from nodestate.client import Retries, SyncLock, sync, transport
+from nodestate.client import Retries, SyncLock, loop_thread, transport
 from nodestate.client.messages import Reply
 from nodestate.errors import UnreachableError, system_reason
 from nodestate.system import portable, resolving
@@ -148,7 +148,7 @@ def test_outside_windows_an_interruptible_wait_is_a_single_call():
 def test_a_blocking_call_wakes_for_ctrl_c(monkeypatch):
     monkeypatch.setattr(portable, "BLOCK_S_MAX", 2)
     waits = []
-    call = sync._Call(None)
+    call = loop_thread._Call(None)
     call._ending = SimpleNamespace(
         acquire=lambda timeout: waits.append(timeout) or len(waits) == 2
     )

@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 import aiohttp.connector
 
-from nodestate.client import sync
+from nodestate.client import loop_thread
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.system.resolving import ResolvingLoop
 from nodestate.testing.simulated.loop import START_NS, SimulationError
@@ -119,7 +119,7 @@ class Driver:
         for name, read in (("now_ns", self._now_ns), ("monotonic_s", loop.time)):
             chosen = self._on_own_thread(read, getattr(SystemClock, name))
             yield SystemClock, name, staticmethod(chosen)
-        yield sync, "LoopThread", functools.partial(_DrivenLoop, self)
+        yield loop_thread, "LoopThread", functools.partial(_DrivenLoop, self)
 
         real_connect, real_create_task = socket.socket.connect, loop.create_task
 

@@ -18,7 +18,7 @@ import pytest
 from cluster.bench.cluster import BenchCluster, stopped_at_end
 from cluster.real import relay
 from nodestate.client import SyncClient
-from nodestate.client.sync import LoopThread
+from nodestate.client.loop_thread import LoopThread
 from nodestate.local.processes import ServerProcess, lay_out, take_free_ports
 from nodestate.wire.nodes import DrainSpec
 from tests.server.rpc.box import play_in_box
