@@ -29,10 +29,10 @@ from nodestate.client.following import FollowedNodes
 from nodestate.client.locks import Lock, LockBusyError, LockLostError
 from nodestate.client.nodes import NodeChangedError
 from nodestate.client.reads import NOW, Query, Read, Reading, Watch
-from nodestate.client.sync import SyncClient, SyncFollowedNodes, SyncLock
 from nodestate.client.transport import ONCE, Retries
 from nodestate.model.acl import JobACL
 from nodestate.wire.agent_proxy import TerminalSize
+lazy from nodestate.client.sync import SyncClient, SyncFollowedNodes, SyncLock
 
 __all__ = [
     "DEFAULT_ADDRESS",

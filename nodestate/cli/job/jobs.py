@@ -61,7 +61,6 @@ from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
 from nodestate.errors import NodestateError, RequestError, ResponseError
 from nodestate.formats.texts import FILE_BYTES_MAX
-from nodestate.jobspec.keys import read_keys
 from nodestate.model.allocation import RUNNING
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
@@ -82,6 +81,7 @@ from nodestate.wire.deployments import DeploymentProgress
 from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSent
 lazy from nodestate.cli.job.job_files import read_hcl_job
 lazy from nodestate.cli.specifications import read_json
+lazy from nodestate.jobspec.keys import read_keys
 lazy from nodestate.jobspec.submission import read_submission
 lazy from nodestate.local.ending import cleaning_up_at_end
 
