@@ -18,10 +18,10 @@ from typing import Annotated, Any, Final, NamedTuple, override
 from zlib import crc32
 
 import msgspec
-import zstandard
 from msgspec.structs import astuple, replace
 
 from nodestate.errors import DamagedChunkError
+from nodestate.formats.compressed import decompress_frame, frame_compressor
 from nodestate.fsm.state import ALLOCATIONS
 from nodestate.fsm.tables import Change
 from nodestate.history.erasing import Erasures
@@ -38,10 +38,8 @@ UNPACKED_BYTES_MAX: Final = 64 << 20
 # The hook encodes a `Timestamp`, and fails for a `Secret`. Maps keep their order, as they do in the
 # API's answers.
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=attrgetter("ns")).encode
-_compress: Final = zstandard.ZstdCompressor(
-    level=COMPRESSION_LEVEL, write_checksum=True
-).compress
-_DECOMPRESSOR: Final = zstandard.ZstdDecompressor()
+_compress: Final = frame_compressor(COMPRESSION_LEVEL, has_checksum=True)
+_decompress: Final = partial(decompress_frame, bytes_max=UNPACKED_BYTES_MAX)
 
 Storable = Annotated[int, msgspec.Meta(ge=-(1 << 63), le=(1 << 63) - 1)]
 """An integer that SQLite can store."""
@@ -297,15 +295,8 @@ def _part(
     return _Held(part, images, afters)
 
 
-def _decompress(compressed: bytes) -> bytes:
-    if not 0 <= zstandard.frame_content_size(compressed) <= UNPACKED_BYTES_MAX:
-        raise ValueError("a frame of unknown or excessive size")
-    return _DECOMPRESSOR.decompress(compressed)
-
-
 _FAULTS: Final = (
     msgspec.MsgspecError,
-    zstandard.ZstdError,
     LookupError,
     NotImplementedError,  # msgspec raises it for a MessagePack extension type
     RecursionError,

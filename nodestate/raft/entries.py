@@ -7,9 +7,9 @@ server of a newer release may have applied it, and the servers' states would dif
 from typing import Annotated, Final
 
 import msgspec
-import zstandard
 
 from nodestate.errors import JournalError, RequestError
+from nodestate.formats.compressed import decompress_frame, frame_compressor, stated_size
 from nodestate.model.command import Command
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.outcome import IdempotencyKey, Origin, Request
@@ -91,7 +91,7 @@ def encode_command(
     encoded = MSGPACK.encode(Envelope(origin, command, floor, idempotency))
     # A command over the size limit is left uncompressed, so that proposing it is refused.
     if may_compress and COMPRESSED_BYTES_MIN <= len(encoded) < BODY_BYTES_MAX:
-        return bytes([COMPRESSED_COMMAND]) + zstandard.compress(encoded, level=1)
+        return bytes([COMPRESSED_COMMAND]) + frame_compressor(level=1)(encoded)
     return COMMAND_MARK + encoded
 
 
@@ -99,7 +99,7 @@ def plain_size(body: bytes) -> int:
     """Return a body's size in bytes without compression. The body must be decodable."""
     if body[0] != COMPRESSED_COMMAND:
         return len(body)
-    return 1 + zstandard.frame_content_size(body[1:])
+    return 1 + stated_size(body[1:])
 
 
 def encode_barrier(origin: Origin) -> bytes:
@@ -156,9 +156,8 @@ def decode_body(body: bytes) -> Body:
         if kind == COMMAND:
             return _envelope_decoder.decode(payload)
         if kind == COMPRESSED_COMMAND:
-            if not 0 <= zstandard.frame_content_size(payload) < BODY_BYTES_MAX:
-                raise JournalError("compressed entry of unknown or excessive size")
-            return _envelope_decoder.decode(zstandard.decompress(payload))
+            encoded = decompress_frame(payload, BODY_BYTES_MAX - 1)
+            return _envelope_decoder.decode(encoded)
         if kind == NOOP:
             return Noop(_origin_decoder.decode(payload) if payload else None)
         if kind == FORMATION:
@@ -174,7 +173,6 @@ def decode_body(body: bytes) -> Body:
         NotImplementedError,  # what msgspec says to an extension type
         RecursionError,
         ValueError,
-        zstandard.ZstdError,
     ) as error:
         raise JournalError(f"entry of kind {kind} cannot be read: {error}") from error
     raise JournalError(f"entry of unknown kind {kind}: {FROM_NEWER_RELEASE}")

@@ -17,10 +17,10 @@ from typing import Final
 from zlib import crc32
 
 import msgspec
-import zstandard
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
+from nodestate.formats.compressed import decompress_frame, frame_compressor
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 
 FORMAT: Final = 1
@@ -114,7 +114,7 @@ class SnapshotEncoder:
         self.byte_count = 0
         self._sha256 = hashlib.sha256()
         self._frame_count = 0
-        self._compressor = zstandard.ZstdCompressor(level=_LEVEL)
+        self._compress = frame_compressor(_LEVEL)
 
     def opening(self, meta: SnapshotMeta) -> bytes:
         """Return the beginning of the file."""
@@ -122,7 +122,7 @@ class SnapshotEncoder:
 
     def frame(self, pieces: Sequence[bytes]) -> bytes:
         """Return the next frame."""
-        return self.frame_of(self._compressor.compress(MSGPACK.encode(pieces)))
+        return self.frame_of(self._compress(MSGPACK.encode(pieces)))
 
     def frame_of(self, payload: bytes) -> bytes:
         """Return the next frame, given a payload that is compressed already, as in another file."""
@@ -261,11 +261,8 @@ class KeyInserter:
 def decode_frame(payload: bytes, *, bytes_max: int = FRAME_BYTES_MAX) -> list[bytes]:
     """Return the pieces of the state that a frame holds."""
     try:
-        length = zstandard.frame_content_size(payload)
-        if not 0 <= length <= bytes_max:
-            raise SnapshotError(f"a frame that unfolds to {length} bytes")
-        return _PIECES.decode(zstandard.ZstdDecompressor().decompress(payload))
-    except (zstandard.ZstdError, msgspec.MsgspecError) as error:
+        return _PIECES.decode(decompress_frame(payload, bytes_max))
+    except (ValueError, msgspec.MsgspecError) as error:
         raise SnapshotError(f"a frame cannot be read: {error}") from error
 
 

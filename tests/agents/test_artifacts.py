@@ -17,11 +17,11 @@ import threading
 import zipfile
 import zlib
 from base64 import b64encode
+from compression import zstd
 from contextlib import suppress
 from functools import partial
 
 import pytest
-import zstandard
 from aiohttp.http_exceptions import TransferEncodingError
 
 from nodestate.agents.host import artifacts, tree, unpacking
@@ -36,6 +36,7 @@ from tests.agents.hosts import NODE, script
 from tests.agents.mounting import need_memory
 from tests.agents.test_host import host, idle
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.frames import without_size
 from tests.waiting import soon
 
 __all__ = ["host", "idle"]
@@ -123,7 +124,8 @@ async def test_a_file_goes_where_nomad_puts_it(alloc, name, fields, path):
         ("f.tgz", gzip.compress(TAR)),
         ("f.tar.bz2", bz2.compress(TAR)),
         ("f.txz", lzma.compress(TAR)),
-        ("f.tar.zst", zstandard.compress(TAR[:700]) + zstandard.compress(TAR[700:])),
+        ("f.tar.zst", zstd.compress(TAR[:700]) + zstd.compress(TAR[700:])),
+        ("padded.tar.zst", zstd.compress(TAR[:3072]) + bytes(5000)),
         ("f?archive=tar.gz", gzip.compress(TAR)),
     ],
     ids=lambda one: one if isinstance(one, str) else "",
@@ -337,13 +339,20 @@ async def test_the_error_for_a_malformed_source_does_not_quote_the_source(
         ("f.tar", TAR[:1100]),
         ("f.tar", TAR[:1024] + b"x" * 512 + TAR[1536:]),
         ("f.tgz", gzip.compress(LONG_TAR)[:-9000]),
-        ("f.tzst", zstandard.compress(LONG_TAR)[:-9000]),
+        ("f.tzst", zstd.compress(LONG_TAR)[:-9000]),
         ("f.txz", lzma.compress(LONG_TAR, preset=0)[:-9000]),
     ],
     ids=["cut header", "bad header", "gz", "zst", "xz"],
 )
 async def test_a_truncated_archive_is_refused(alloc, name, packed):
     assert "not a whole" in await alloc.refusal(name, packed)
+
+
+async def test_a_zstd_checksum_behind_the_end_of_a_tar_archive_is_checked(alloc):
+    options = {zstd.CompressionParameter.checksum_flag: True}
+    packed = zstd.compress(TAR + bytes(20_000), options=options)
+
+    assert "not a whole" in await alloc.refusal("f.tzst", packed[:-4] + bytes(4))
 
 
 @pytest.mark.sweep
@@ -458,7 +467,7 @@ def xz_with_window(power):
 
 
 def zst_with_window(power):
-    packed = bytearray(zstandard.ZstdCompressor(write_content_size=False).compress(TAR))
+    packed = bytearray(without_size(TAR))
     packed[5] = (power - 10) << 3
     return bytes(packed)
 

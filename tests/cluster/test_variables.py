@@ -2,18 +2,17 @@
 has a plain value.
 """
 
-import re
 import shutil
 from base64 import b64decode
 from contextlib import ExitStack
 from functools import partial
 
 import pytest
-import zstandard
 
 from nodestate.client import SyncClient
 from nodestate.local.processes import take_free_ports
 from nodestate.storage.encryption import KEYRING_FILE
+from tests.frames import unpacked_frames
 from tests.real_server import RealServer, running_server
 from tests.waiting import until
 
@@ -75,14 +74,7 @@ def test_a_key_file_without_a_usable_key_lets_no_open_key_out(tmp_path):
 def plain(path):
     """Return a file's bytes, and behind them those of every compressed part in it."""
     content = path.read_bytes()
-    starts = (
-        found.start()
-        for found in re.finditer(re.escape(zstandard.FRAME_HEADER), content)
-    )
-    return content + b"".join(
-        zstandard.ZstdDecompressor().decompressobj().decompress(content[start:])
-        for start in starts
-    )
+    return content + b"".join(unpacked_frames(content))
 
 
 def test_the_key_reaches_servers_that_join_or_were_wiped(tmp_path):

@@ -2,10 +2,10 @@
 
 import asyncio
 import tracemalloc
+from compression import zstd
 
 import msgspec
 import pytest
-import zstandard
 from msgspec.structs import replace
 
 from nodestate.errors import DamagedChunkError, NoLeaderError
@@ -13,6 +13,7 @@ from nodestate.history import copying
 from nodestate.history.chunks import UNPACKED_BYTES_MAX, Stored
 from nodestate.model.encoding import MSGPACK
 from tests.build import key
+from tests.frames import without_size
 from tests.fsm.entries import eligibility
 from tests.steps import finish
 
@@ -192,7 +193,7 @@ def with_span(**fields):
     [
         lambda _: b"\xc1",
         lambda one: [replace(one, head=b"")],
-        lambda one: [replace(one, head=zstandard.compress(b"\x91" * 100_000))],
+        lambda one: [replace(one, head=zstd.compress(b"\x91" * 100_000))],
         lambda one: [replace(one, frames=one.frames[:-1] + b"?")],
         lambda one: [replace(one, frames=b"\x90")],
         lambda one: [one, one],
@@ -237,8 +238,8 @@ async def test_a_chunk_over_the_decompressed_size_limit_is_refused_without_unpac
 ):
     await kept.write()
     (packed,) = await kept.history.file.read(kept.history.spans)
-    compressor = zstandard.ZstdCompressor(level=1, write_content_size=says_size)
-    large = replace(packed, head=compressor.compress(bytes(UNPACKED_BYTES_MAX + 1)))
+    compress = zstd.compress if says_size else without_size
+    large = replace(packed, head=compress(bytes(UNPACKED_BYTES_MAX + 1)))
 
     tracemalloc.start()
     try:

@@ -4,12 +4,10 @@ server learns of it.
 
 import asyncio
 import random
-import re
 from contextlib import suppress
 
 import msgspec
 import pytest
-import zstandard
 from msgspec.structs import replace
 
 from nodestate.history import file, recorder
@@ -18,6 +16,7 @@ from nodestate.history.reading import reading
 from nodestate.model.command import EraseJob
 from nodestate.model.outcome import Accepted
 from tests.build import job, job_body, new_state
+from tests.frames import unpacked_frames
 from tests.fsm.entries import START_NS
 from tests.fsm.saving import restoring
 from tests.fsm.work import WEB, register_job, stop_job
@@ -35,12 +34,7 @@ WINDOW = 48
 
 def unpacked(content):
     """Return bytes, and what each compressed frame that begins in them unpacks to."""
-    pieces = [content]
-    for found in re.finditer(re.escape(zstandard.FRAME_HEADER), content):
-        with suppress(zstandard.ZstdError):
-            stream = zstandard.ZstdDecompressor().decompressobj()
-            pieces.append(stream.decompress(content[found.start() :][: 1 << 16]))
-    return b"".join(pieces)
+    return content + b"".join(unpacked_frames(content, 1 << 16))
 
 
 def on_disk(directory):

@@ -1,13 +1,11 @@
 """Tests the history on whole replicas, both in virtual time and in a process that is killed."""
 
 import asyncio
-import re
 import sqlite3
 from base64 import b64decode
 from contextlib import closing
 
 import pytest
-import zstandard
 from msgspec.structs import replace
 
 from nodestate.history import recorder
@@ -19,6 +17,7 @@ from nodestate.model.command import AskOfMember
 from nodestate.model.outcome import IdempotencyKey
 from nodestate.storage.encryption import KEYRING_FILE
 from tests.build import NODE_ID, SECRET_ID, job_body, key, node_body
+from tests.frames import unpacked_frames
 from tests.fsm.entries import eligibility
 from tests.history.keeping import SHOWN_TABLES
 from tests.real_server import running_server
@@ -156,10 +155,7 @@ def unpacked(path):
     with closing(sqlite3.connect(path)) as connection:
         rows = connection.execute("SELECT head, frames FROM chunks").fetchall()
     return b"".join(
-        zstandard.ZstdDecompressor().decompressobj().decompress(blob[found.start() :])
-        for row in rows
-        for blob in row
-        for found in re.finditer(re.escape(zstandard.FRAME_HEADER), blob)
+        part for row in rows for blob in row for part in unpacked_frames(blob)
     )
 
 

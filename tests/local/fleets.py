@@ -5,13 +5,12 @@ import gzip
 import re
 import sqlite3
 import time
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-import zstandard
 from msgspec.structs import replace
 
 from nodestate.agents.fates import Behaviour
@@ -24,6 +23,7 @@ from nodestate.testing.agents import Agents
 from nodestate.wire.nodes import DrainSpec
 from nodestate.wire.work import SubmissionSent
 from tests.build import group_body, job_body
+from tests.frames import unpacked_frames
 
 RECORDED = Path(__file__).parents[1] / "takeover" / "recorded"
 OF_NOMAD = RECORDED / "cluster.snap"
@@ -141,7 +141,5 @@ def all_bytes(directory):
 
 def unpacked(content):
     yield content
-    for start in re.finditer(re.escape(zstandard.FRAME_HEADER), content):
-        with suppress(zstandard.ZstdError):
-            stream = zstandard.ZstdDecompressor().decompressobj()
-            yield from unpacked(stream.decompress(content[start.start() :]))
+    for part in unpacked_frames(content):
+        yield from unpacked(part)

@@ -1,7 +1,8 @@
 """Tests how the body of a log entry is encoded and decoded."""
 
+from compression import zstd
+
 import pytest
-import zstandard
 
 from nodestate.errors import JournalError, RequestError
 from nodestate.model.command import PurgeNodes
@@ -12,6 +13,7 @@ from nodestate.raft import entries
 from nodestate.raft.entries import Envelope, Noop
 from nodestate.raft.members import Configuration
 from nodestate.raft.messages import Formation
+from tests.frames import without_size
 
 ORIGIN = Origin("A", "boot", 7)
 COMMAND = PurgeNodes(at_ns=1, keys=(NodeKey("n1"),), seed=bytes(16))
@@ -151,9 +153,9 @@ def test_small_and_oversized_commands_are_not_compressed(count):
     [
         b"",
         b"no frame",
-        zstandard.compress(MSGPACK.encode([ORIGIN, COMMAND]))[:-1],
-        zstandard.compress(bytes(entries.BODY_BYTES_MAX)),
-        zstandard.ZstdCompressor(write_content_size=False).compress(b"x"),
+        zstd.compress(MSGPACK.encode([ORIGIN, COMMAND]))[:-1],
+        zstd.compress(bytes(entries.BODY_BYTES_MAX)),
+        without_size(b"x"),
     ],
     ids=["empty", "foreign", "cut off", "too large", "of unknown size"],
 )

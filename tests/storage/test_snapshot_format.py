@@ -3,11 +3,11 @@ written by others.
 """
 
 import struct
+from compression import zstd
 from zlib import crc32
 
 import msgspec
 import pytest
-import zstandard
 from hypothesis import given, strategies as st
 
 from nodestate.errors import SnapshotError
@@ -159,13 +159,13 @@ def test_an_oversized_frame_length_is_refused_at_once():
 
 
 def test_a_frame_that_decompresses_beyond_the_limit_is_refused():
-    payload = zstandard.ZstdCompressor().compress(bytes(1000))
+    payload = zstd.compress(bytes(1000))
 
     with pytest.raises(SnapshotError, match="unfolds to 1000 bytes"):
         decode_frame(payload, bytes_max=999)
 
 
-@pytest.mark.parametrize("payload", [b"", b"junk", zstandard.ZstdCompressor().compress(b"\xc1")])  # fmt: skip
+@pytest.mark.parametrize("payload", [b"", b"junk", zstd.compress(b"\xc1")])  # fmt: skip
 def test_an_undecodable_frame_is_refused(payload):
     with pytest.raises(SnapshotError, match="a frame"):
         decode_frame(payload)

@@ -8,10 +8,10 @@ import random
 
 import msgspec
 import pytest
-import zstandard
 from msgspec.structs import replace
 
 from nodestate.errors import JournalError, RequestError, SnapshotError
+from nodestate.formats.compressed import stated_size
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
 from nodestate.interfaces import UploadedSnapshot
@@ -223,7 +223,7 @@ async def test_an_oversized_frame_from_an_older_release_is_loaded(monkeypatch, l
 
     def as_if_larger(payload, *, bytes_max=FRAME_BYTES_MAX):
         """Have the frame be twice as large as one that is written today may be."""
-        scale = 2 * FRAME_BYTES_MAX // zstandard.frame_content_size(payload)
+        scale = 2 * FRAME_BYTES_MAX // stated_size(payload)
         return decode_frame(payload, bytes_max=bytes_max // scale)
 
     monkeypatch.setattr(snapshots, "decode_frame", as_if_larger)

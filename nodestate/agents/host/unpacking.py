@@ -12,12 +12,11 @@ import tarfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from compression import zstd
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Event
 from typing import IO, Any, Final, NamedTuple, Self, override
-
-import zstandard
 
 from nodestate.agents.host.tree import Access, Tree, UnsafeEntryError, is_among_logs
 from nodestate.errors import NodestateError
@@ -36,8 +35,6 @@ WINDOW_BYTES_MAX: Final = 128 << 20
 XZ_STATE_BYTES: Final = 1 << 20
 """The memory that xz needs besides its window."""
 PIECE_BYTES: Final = 1 << 18
-ZSTD_PIECE_BYTES: Final = 512
-"""How much zstd input is decompressed at once. So much expands to 16 MiB at most."""
 SHOWN_MAX: Final = 128
 FILE_MODE: Final = 0o644
 DIRECTORY_MODE: Final = 0o755
@@ -56,7 +53,7 @@ _DAMAGED: Final = (
     tarfile.TarError,
     zipfile.BadZipFile,
     zlib.error,
-    zstandard.ZstdError,
+    zstd.ZstdError,
 )
 
 Parts = tuple[str, ...]
@@ -175,7 +172,7 @@ def unpack(
             raise
         # Neither library has a class for this error.
         if (
-            isinstance(error, lzma.LZMAError | zstandard.ZstdError)
+            isinstance(error, lzma.LZMAError | zstd.ZstdError)
             and "memory" in str(error).lower()
         ):
             raise ArtifactError(
@@ -213,6 +210,8 @@ def _entries(packed: IO[bytes], archive: str, stop: Event) -> Iterator[_Entry]:
     plain = _DECOMPRESSORS[archive.rpartition(".")[2]](_Watched(packed, stop, False))
     if archive.startswith("tar"):
         yield from _tar_entries(_Watched(plain, stop))
+        if isinstance(plain, _Zstd):
+            plain.finish_frame()
     else:
         yield _Entry("", FILE_MODE, plain)
 
@@ -297,28 +296,49 @@ class _Watched:
         return getattr(self._file, name)
 
 
-class _Zstandard:
-    """A zstd reader that raises for a truncated frame, which the library's own reader accepts."""
+class _Zstd:
+    """A zstd reader with a memory limit, which can stop at the end of a frame.
+
+    `ZstdFile` cannot. It either leaves the checksum behind a tar archive unread, or goes on to the
+    zeros with which some programs pad their output, and refuses them.
+    """
 
     def __init__(self, packed: IO[bytes]) -> None:
         self._packed = packed
-        self._decompressor = zstandard.ZstdDecompressor(
-            max_window_size=WINDOW_BYTES_MAX
+        self._begin_frame()
+
+    def _begin_frame(self) -> None:
+        window_log = WINDOW_BYTES_MAX.bit_length() - 1
+        self._frame = zstd.ZstdDecompressor(
+            options={zstd.DecompressionParameter.window_log_max: window_log}
         )
-        self._frame = self._decompressor.decompressobj()
-        self._plain = io.BytesIO()
 
     def read(self, size: int) -> bytes:
-        while not (plain := self._plain.read(size)):
-            piece = self._frame.unused_data or self._packed.read(ZSTD_PIECE_BYTES)
-            if not piece:
-                if self._frame.eof:
-                    break
-                raise EOFError
+        while True:
+            piece = b""
             if self._frame.eof:
-                self._frame = self._decompressor.decompressobj()
-            self._plain = io.BytesIO(self._frame.decompress(piece))
-        return plain
+                piece = self._frame.unused_data or self._packed.read(PIECE_BYTES)
+                if not piece:
+                    return b""
+                self._begin_frame()
+            elif self._frame.needs_input and not (
+                piece := self._packed.read(PIECE_BYTES)
+            ):
+                raise EOFError
+            if plain := self._frame.decompress(piece, size):
+                return plain
+
+    def finish_frame(self) -> None:
+        """Read a little further, so that the frame's checksum is checked if it follows."""
+        for _ in range(HEADER_BYTES_MAX // PIECE_BYTES):
+            if self._frame.eof:
+                return
+            piece = b""
+            if self._frame.needs_input and not (
+                piece := self._packed.read(PIECE_BYTES)
+            ):
+                return
+            self._frame.decompress(piece, PIECE_BYTES)
 
 
 class _Xz:
@@ -353,5 +373,5 @@ _DECOMPRESSORS: Final[dict[str, Callable[[Any], Any]]] = {
     "gz": lambda packed: gzip.GzipFile(fileobj=packed, mode="rb"),
     "bz2": bz2.BZ2File,
     "xz": _Xz,
-    "zst": _Zstandard,
+    "zst": _Zstd,
 }
