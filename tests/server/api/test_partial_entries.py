@@ -74,7 +74,7 @@ async def test_each_selectable_field_matches_the_openapi_document(varied, route)
 
         assert answer.status == 200, (
             f"?fields= fails for {await failing_fields(varied, route, whole)}. If a node's "
-            "field may be UNSET, add it to _NODE_GETTERS in nodestate/server/api/fields.py."
+            "field may be UNSET, add it to FilteredNode.readers in nodestate/wire/node_shapes.py."
         )
         assert faults_of(route, answer) == []
 
