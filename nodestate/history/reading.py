@@ -85,7 +85,7 @@ COPYING: Final = "the history was damaged here, and is being copied; try again"
 _FIRST: Final = attrgetter("first")
 _LAST: Final = attrgetter("last")
 _SET_CONDITIONS: Final = SetConditions.__struct_config__.tag
-_LOST: Final = object()
+_LOST: Final = sentinel("_LOST")
 
 
 class Subject(NamedTuple):

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from operator import attrgetter
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from nodestate.fsm.availability import is_canary
@@ -108,7 +107,7 @@ class ReconcilerInput(NamedTuple):
     now_ns: int
     reschedule_blocked_ids: frozenset[str] = frozenset()
     joining_ids: frozenset[str] = frozenset()
-    steady: Mapping[str, Steady] = MappingProxyType({})
+    steady: Mapping[str, Steady] = frozendict()
 
     def steady_in(self, group: TaskGroup) -> Steady:
         return self.steady.get(group.name) or Steady()

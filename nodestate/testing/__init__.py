@@ -35,12 +35,11 @@ and `daemons` for a tool that does not. Words such as `-meanwhile` are flags of 
 """
 
 import contextlib
-import importlib
 import os
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 from nodestate.local.processes import (
     ServerFiles,
@@ -54,21 +53,12 @@ from nodestate.testing.forks import without_fork
 from nodestate.testing.real_time import RealTimeClock
 from nodestate.testing.snapshots import Snapshot, lay_out_from
 from nodestate.testing.switches import SwitchedProcess
-
-if TYPE_CHECKING:
-    from nodestate.testing.cluster import Cluster
-    from nodestate.testing.faults import FaultProxy
-    from nodestate.testing.schedules import At, given_faults
-    from nodestate.testing.simulated.cluster import simulated_cluster
+lazy from nodestate.testing.cluster import Cluster
+lazy from nodestate.testing.faults import FaultProxy
+lazy from nodestate.testing.schedules import At, given_faults
+lazy from nodestate.testing.simulated.cluster import simulated_cluster
 
 __all__ = ["At", "FaultProxy", "given_faults", "running_cluster", "simulated_cluster"]
-
-_LOADED_ON_USE: Final = {
-    "At": "schedules",
-    "FaultProxy": "faults",
-    "given_faults": "schedules",
-    "simulated_cluster": "simulated.cluster",
-}
 
 QUICK: Final[Mapping[str, Setting]] = {
     "raft_heartbeat_s": 0.05,
@@ -83,12 +73,6 @@ QUICK: Final[Mapping[str, Setting]] = {
 
 Small segments are quick to create.
 """
-
-
-def __getattr__(name: str) -> Any:
-    if name not in _LOADED_ON_USE:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(f"{__name__}.{_LOADED_ON_USE[name]}"), name)
 
 
 @contextlib.contextmanager
@@ -123,9 +107,8 @@ def running_cluster(
         with without_fork:
             for process in processes:
                 process.start()
-        # This import takes about as long as a server's start, so let the two overlap.
-        from nodestate.testing.cluster import Cluster  # noqa: PLC0415  see above
-
+        # The first use of `Cluster` imports it. That takes about as long as a server's start, so
+        # it comes after the start, and the two overlap.
         cluster = Cluster(
             processes,
             directory,

@@ -2,7 +2,6 @@
 
 from collections.abc import Container, Mapping, Sequence
 from functools import partial
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from nodestate.formats.texts import BYTE_ORDER_MARK
@@ -45,9 +44,9 @@ class Inputs(NamedTuple):
     not set a variable that is not declared.
     """
 
-    environment: Mapping[str, str] = MappingProxyType({})
+    environment: Mapping[str, str] = frozendict()
     files: Sequence[Source] = ()
-    flags: Mapping[str, str] = MappingProxyType({})
+    flags: Mapping[str, str] = frozendict()
     is_strict: bool = False
 
 

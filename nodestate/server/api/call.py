@@ -98,7 +98,7 @@ X_NOMAD_TOKEN: Final = istr("X-Nomad-Token")
 AUTHORIZATION: Final = istr("Authorization")
 
 _NO_GATE: Final = nullcontext()
-_NO_BODY: Final = object()
+_NO_BODY: Final = sentinel("_NO_BODY")
 
 
 class Permitted(msgspec.Struct, frozen=True, gc=False):
