@@ -92,7 +92,9 @@ def refuse_newer(state: State, command: Restoring) -> Refused | None:
     is_too_new = (
         isinstance(command, AddRestorePiece)
         and command.number == 0
-        # Every release knows `PERMITS_VERSION`, so a lower version is no sign of an old server.
+        # The state's version stands for the oldest server's, but only from `PERMITS_VERSION` on.
+        # Every release knows that version, so a state below it has only not been raised yet, and
+        # says nothing about the servers.
         and PERMITS_VERSION <= state.version < version_of_head(command.piece)
         # At the latest version, all servers refuse a newer snapshot alike when they load it,
         # and give a better reason.

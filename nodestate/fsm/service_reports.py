@@ -71,8 +71,10 @@ def _may_be_late(state: State, command: UpdateServices, one: Allocation) -> bool
         return False
     if not command.seen_index:
         return command.awaited_index < last.modify_index
-    # A report that was delayed on its way to the server has a fresh `seen_index`, so a change of
-    # server or of the agent's session counts too.
+    # `seen_index` is taken when the report reaches its server, so it shows only a delay after that.
+    # A report that was delayed on its way to the server has a fresh index, and looks new. But the
+    # agent has then given up on it, and sent the next one through another server or session. So a
+    # report may also be late if its `server_id`, which names both, differs from the last report's.
     return command.seen_index < last.modify_index or command.server_id != last.server_id
 
 

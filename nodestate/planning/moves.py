@@ -231,8 +231,10 @@ class _Judge:
             update = self._group.update or DEFAULT_UPDATE
             is_restarting = bool(failure_text(one.task_states))
             return unchanged_ns >= update.min_healthy_time and not is_restarting
-        # A third-party agent may never report health. So, as in a deployment, running for
-        # `min_healthy_time` is enough there, unless an allocation on the node has reported health.
+        # A third-party agent may never report health, and a move that waited for a verdict would
+        # never end. So, as in a deployment, an allocation on such a node serves once it has run for
+        # `min_healthy_time`. But if any allocation on the node has reported health, the agent does
+        # give verdicts, and the move waits for this allocation's.
         migrate = self._group.migrate
         return (
             first_verdict(one) is None

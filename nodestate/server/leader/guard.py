@@ -121,7 +121,9 @@ class ServiceGuard(Guard):
         reason = str(error) if is_shown else type(error).__name__
         reason = " ".join(reason.split())[:REASON_LENGTH_MAX]
         known = self._aside.get(subject)
-        # Only an adopted record has no back-off, and this leader has not logged its error yet.
+        # A record that was adopted from an earlier leader is known, and may fail for the same
+        # reason, but its error is only in that leader's log. So log it once here too. Such a record
+        # is recognised by its `pause_s` of 0, since each failure here sets a back-off.
         is_new = known is None or known.reason != reason or not known.pause_s
         self._postpone(subject, reason)
         self._on_change()
