@@ -365,7 +365,7 @@ class Waits(StrEnum):
     DISK = "disk"
 
 
-class GroupDrain(NamedTuple):
+class DrainingGroup(NamedTuple):
     """The progress of one group on a draining node; ids are listed oldest first.
 
     `moving_ids` are migrating or stopping, `next_ids` would be marked to migrate now, and
@@ -389,7 +389,7 @@ class GroupDrain(NamedTuple):
     outgoing: tuple[Missing, ...] = ()
 
 
-class DrainView(NamedTuple):
+class DrainProgress(NamedTuple):
     """The progress of a node's current or proposed drain, by group.
 
     `deadline_ns` is 0 if the drain is forced, and `None` if it has no deadline. `disks` says what
@@ -399,7 +399,7 @@ class DrainView(NamedTuple):
     is_draining: bool
     deadline_ns: int | None
     ignore_system_jobs: bool
-    groups: tuple[GroupDrain, ...]
+    groups: tuple[DrainingGroup, ...]
     disks: tuple[Missing, ...] = ()
     awaits_disks: bool = False
 
@@ -423,7 +423,7 @@ class DrainView(NamedTuple):
         return any(one.lack in passing for one in self.disks)
 
     @property
-    def advancing(self) -> list[GroupDrain]:
+    def advancing(self) -> list[DrainingGroup]:
         """Return the groups that can leave the node by the deadline, if they find room."""
         passing = (Waits.MAX_PARALLEL, Waits.HEALTH, Waits.FINISH)
         lasting = (Lack.ROOM, Lack.UNHEALTHY, Lack.GIVEN_UP)
@@ -442,7 +442,7 @@ def view_drain(
     now_ns: int,
     asked: DrainStrategy | None = None,
     disks: NodeDisks = NO_DISKS,
-) -> DrainView | None:
+) -> DrainProgress | None:
     """Return the progress of the node's drain, or a preview of the drain `asked`.
 
     The deadline of `asked` counts from now. Return `None` if the node is unknown, or if there is no
@@ -475,7 +475,7 @@ def view_drain(
         # A node that is not draining may be past its deadline, where nothing waits any more.
         lending_ids={one.holder.id for one in awaited if node.is_draining},
     )
-    return DrainView(
+    return DrainProgress(
         is_draining=node.is_draining,
         deadline_ns=deadline,
         ignore_system_jobs=strategy.ignore_system_jobs,
@@ -499,7 +499,7 @@ class _DrainContext(NamedTuple):
 
     def view(
         self, job_key: JobKey, group_name: str, allocations: list[Allocation]
-    ) -> GroupDrain:
+    ) -> DrainingGroup:
         """Return a group's progress; `allocations` are those on the node."""
         job = self.state.job(job_key)
         group = None if job is None else job.group(group_name)
@@ -512,7 +512,7 @@ class _DrainContext(NamedTuple):
             ended = (one.id for one in allocations if one.is_client_terminal)
             waiting = tuple(id_ for id_ in ended if id_ in self.lending_ids)
             waits = Waits.DISK
-        return GroupDrain(
+        return DrainingGroup(
             job_key=job_key,
             task_group=group_name,
             job_type=allocations[0].job_type,

@@ -20,7 +20,7 @@ from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.model.steps import RUN_RECORDS, STEP_RECORDS, Steps, filtered
 from nodestate.planning.guard import UNGUARDED, Guard, of_node
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.planning.ranking import Conditions, NodeCheck, Reasons, SpreadValues
+from nodestate.planning.ranking import CheckedNode, Conditions, Reasons, SpreadValues
 
 READY_KEPT_MAX: Final = 16
 """How many lists of ready nodes are cached; there is one per pool and set of datacenters."""
@@ -228,7 +228,7 @@ class Survey:
     """
 
     def __init__(self, job: Job, conditions: Conditions) -> None:
-        self.checks: dict[NodeKey, NodeCheck] = {}
+        self.checks: dict[NodeKey, CheckedNode] = {}
         self._job = job
         self._conditions = conditions
         self._partition = _Partition(self._standing_of, _findings_of)
@@ -237,7 +237,7 @@ class Survey:
         self._samples: dict[Hashable, list[NodeKey]] = {}
         self._sampled_at = -1
 
-    def check(self, key: NodeKey, node: Node) -> Steps[NodeCheck]:
+    def check(self, key: NodeKey, node: Node) -> Steps[CheckedNode]:
         check = self.checks.get(key)
         if check is None or check.node is not node:
             check = self.checks[key] = yield from self._conditions.check(node)

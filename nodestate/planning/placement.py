@@ -58,10 +58,10 @@ from nodestate.planning.ranking import (
     PENALTY_SCORE,
     Candidate,
     Candidates,
+    CheckedNode,
     Cores,
     Needs,
     Networks,
-    NodeCheck,
     SearchRecord,
     SpreadScores,
     anti_affinity,
@@ -223,7 +223,7 @@ class NodeSearch:
         self.weight = 0
         """The work done since the search last yielded, to be compared with `WEIGHT_PER_STEP`."""
 
-    def visit(self, key: NodeKey, check: NodeCheck) -> None:
+    def visit(self, key: NodeKey, check: CheckedNode) -> None:
         """Count the node as filtered or exhausted, or make it a candidate."""
         self.record.evaluated_count += 1
         is_feasible = check.refusal is None
@@ -292,7 +292,7 @@ class NodeSearch:
         self._context.fleet.guard.blame(of_node(key), error)
         self.record.exhaust(self._context.state.nodes[key], NODE_ERROR)
 
-    def _scored(self, key: NodeKey, check: NodeCheck, packing: float) -> Candidate:
+    def _scored(self, key: NodeKey, check: CheckedNode, packing: float) -> Candidate:
         if self._context.is_spread:
             packing = 1.0 - packing
         found = Candidate(key, packing, packing)

@@ -632,7 +632,7 @@ def _knows_signal(name: str, node: Node) -> bool:
     return not (signals and is_own_agent(node)) or name in signals.split(",")
 
 
-class NodeCheck(msgspec.Struct, gc=False):
+class CheckedNode(msgspec.Struct, gc=False):
     """The result of checking one node record for a group, regardless of the node's usage.
 
     `refusal` says why the node is infeasible, and is `None` if it is feasible. `cpu`, `memory_mb`
@@ -699,7 +699,7 @@ class Conditions:
 
     def check(
         self, node: Node, *, needs_offers: bool = True
-    ) -> Generator[None, None, NodeCheck]:
+    ) -> Generator[None, None, CheckedNode]:
         """Check one node for the group.
 
         Pass `needs_offers=False` for an allocation that already has its device instances: the
@@ -715,15 +715,17 @@ class Conditions:
         if self.devices.requests and needs_offers and is_open:
             offers = yield from self.devices.offers_of(node)
         if offers is None:
-            return NodeCheck(node, MISSING_DEVICES)
+            return CheckedNode(node, MISSING_DEVICES)
         refusal = refusal or why_passed_over(node)
         if refusal is not None:
-            return NodeCheck(node, refusal)
+            return CheckedNode(node, refusal)
         affinity = yield from self.affinities.score(node)
         values = self.spreads.values_of(node)
         totals = totals_of(node)
         cpu, memory_mb, disk_mb = totals.cpu, totals.memory_mb, totals.disk_mb
-        return NodeCheck(node, None, affinity, values, cpu, memory_mb, disk_mb, offers)
+        return CheckedNode(
+            node, None, affinity, values, cpu, memory_mb, disk_mb, offers
+        )
 
 
 # Constraints that depend on the job's other allocations

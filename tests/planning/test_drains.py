@@ -35,9 +35,9 @@ from nodestate.model.versions import HEALTHY_DRAINS_VERSION, LATEST_VERSION
 from nodestate.planning.drains import (
     DRAINS_PER_COMMAND_MAX,
     MARKS_PER_COMMAND_MAX,
+    DrainingGroup,
     DrainPlan,
-    DrainView,
-    GroupDrain,
+    DrainProgress,
     WaitingDrains,
     Waits,
     drain_commands,
@@ -409,12 +409,12 @@ def test_a_drain_view_lists_the_moving_and_the_next_allocations():
     world = World(5).add(1, **DONE).add(1, **STOPPING)
     world.add(1, **MARKED).add(4).add(9, 2)
 
-    assert view_drain(world.state, key_of(1), NOW_NS) == DrainView(
+    assert view_drain(world.state, key_of(1), NOW_NS) == DrainProgress(
         is_draining=True,
         deadline_ns=LATER.ns,
         ignore_system_jobs=False,
         groups=(
-            GroupDrain(
+            DrainingGroup(
                 job_key=SERVICE_KEY,
                 task_group="web",
                 job_type=SERVICE,
@@ -481,8 +481,8 @@ def test_a_drain_view_is_advancing_while_work_can_leave_without_an_operator(
 ):
     groups = (World().add(1, **DONE).group()._replace(**fields),)
 
-    assert bool(DrainView(True, None, False, groups).advancing) is if_draining
-    assert bool(DrainView(False, None, False, groups).advancing) is otherwise
+    assert bool(DrainProgress(True, None, False, groups).advancing) is if_draining
+    assert bool(DrainProgress(False, None, False, groups).advancing) is otherwise
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ from nodestate.model.start_first import why_stateful
 from nodestate.model.steps import Steps, mapped
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
 from nodestate.planning.disks import is_copied
-from nodestate.planning.drains import GroupDrain, Waits, view_drain
+from nodestate.planning.drains import DrainingGroup, Waits, view_drain
 from nodestate.planning.gaps import Gap, Verdict
 from nodestate.planning.moves import Missing, missing_work
 from nodestate.planning.preview import (
@@ -264,7 +264,9 @@ def _has_ended_since(allocation: Allocation, at_ns: int) -> bool:
     return allocation.is_client_terminal and allocation.modify_time > at_ns
 
 
-def _group_shown(call: HttpCall, group: GroupDrain, drained_count: int) -> GroupShown:
+def _group_shown(
+    call: HttpCall, group: DrainingGroup, drained_count: int
+) -> GroupShown:
     namespace, job_id = group.job_key
     return GroupShown(
         namespace=namespace,
