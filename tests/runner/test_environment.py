@@ -138,6 +138,17 @@ def test_a_machine_with_an_old_python_fetches_a_new_one_once(checkout, only_old_
     assert steps(checkout) == ["python", "venv", "fetch", "uv"]
 
 
+def test_a_python_without_zstd_is_passed_over(checkout, only_old_python, tmp_path):
+    python = tmp_path / "python-without-zstd"
+    program = "import sys; sys.modules['_zstd'] = None; exec(sys.argv[1])"
+    only_c = f'[ "$1" != -c ] || exec "{sys.executable}" -c "{program}" "$2"'
+    python.write_text(OLD_PYTHON.replace("\n", f"\n{only_c}\n", 1))
+    python.chmod(0o755)
+
+    assert ended(begin(checkout, **only_old_python | {"PYTHON": str(python)})) == 0
+    assert steps(checkout)[0] == "python"
+
+
 @pytest.mark.parametrize(
     "machine",
     [
