@@ -133,6 +133,8 @@ def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
         )
     if stays(state, ended):
         return True  # the allocation's data is on a node that reboots
+    if job.type.runs_to_completion and _has_reported_success(ended):
+        return True  # the node fell silent between the tasks' end and the allocation's
     deployment = state.latest_deployment(job.key)
     if deployment is not None and deployment.job_version == job.version:
         if deployment.status in (DEPLOYMENT_FAILED, DEPLOYMENT_PAUSED):
@@ -143,6 +145,17 @@ def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
     attempts = len(tracker.events) if tracker else 0
     is_used_up = policy is None or not (policy.unlimited or attempts < policy.attempts)
     return (has_failed and is_used_up) or _may_not_wait_for_room(state, group, ended)
+
+
+def _has_reported_success(one: Allocation) -> bool:
+    """Say whether each task has exited by itself with 0, and has ended for good."""
+    tasks = (one.task_states or {}).values()
+    return bool(tasks) and all(
+        task.state == "dead"
+        and task.events
+        and (task.events[-1].type, task.events[-1].exit_code) == ("Terminated", 0)
+        for task in tasks
+    )
 
 
 def _has_unhealthy_driver(node: Node, group: TaskGroup) -> bool:

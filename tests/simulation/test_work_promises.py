@@ -7,7 +7,7 @@ from cluster.checkers.replacements import shown_as_live, unexplained_gaps
 from cluster.checkers.rollouts import check_entry
 from nodestate.fsm.state import State
 from nodestate.jobspec.defaults import complete_job
-from nodestate.model.allocation import STOP, StopReason
+from nodestate.model.allocation import STOP, StopReason, TaskEvent, TaskState
 from nodestate.model.command import UpdateEvaluations
 from nodestate.model.event import AllocationUpdated, StateRestored
 from tests.planning.rolling import running
@@ -52,6 +52,24 @@ def test_an_ended_allocation_without_replacement_or_evaluation_is_found(kind, st
 
     (text,) = unexplained_gaps(cluster.state, events)
     assert text.startswith(f"{ended.name} on {ended.node_name} is {status}")
+
+
+@pytest.mark.parametrize(
+    ("kind", "event", "count"),
+    [
+        ("batch", TaskEvent(type="Terminated"), 0),
+        ("batch", TaskEvent(type="Terminated", exit_code=1), 1),
+        ("batch", TaskEvent(type="Killed"), 1),
+        ("service", TaskEvent(type="Terminated"), 1),
+    ],
+)
+def test_lost_work_needs_no_replacement_only_if_it_was_done(kind, event, count):
+    cluster = running(job(kind))
+    tasks = {"t": TaskState(state="dead", events=(event,))}
+
+    events = change(cluster, cluster.live()[0], client_status="lost", task_states=tasks)
+
+    assert len([*unexplained_gaps(cluster.state, events)]) == count
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])
