@@ -431,10 +431,13 @@ class InstanceJudge:
             return
         if self._is_no_replacement(life, chain):
             return
-        # A lost original may have finished the work, so that its copy's successor was spared.
-        reason = StopReason.DONE_MEANWHILE
+        # An original may have finished the work, in whose favour its copy was stopped, or its copy's
+        # successor spared. A new version then runs ended work again, which gets no data.
+        reasons = (StopReason.DONE_MEANWHILE, StopReason.RECONNECTED)
         spared = {
-            x.record.version_key for x in chain if x.record.was_stopped_for(reason)
+            x.record.version_key
+            for x in chain
+            if any(map(x.record.was_stopped_for, reasons))
         }
         finished = {x.record.version_key for x in lives[:first] if self._is_over(x)}
         if (spared & finished) - {life.record.version_key}:
