@@ -2,6 +2,7 @@
 
 import gc
 import os
+import signal
 import sys
 
 import pytest
@@ -55,6 +56,10 @@ settings.load_profile("unhurried")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # So would each run of pytest, which then takes three times as long to collect tests.
 sys.dont_write_bytecode = False
+
+# A test run in the background ignores SIGINT, and the programs that tests interrupt would too.
+if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # A shell on macOS allows 256 open files, and some tests hold more connections.
 allow_open_files(MACOS_OPEN_FILES_MAX)

@@ -35,7 +35,6 @@ def run_with(callback, wait_s=0, on_sigint=signal.SIG_DFL):
         capture_output=True,
         check=False,
         timeout=DEADLINE_S,
-        # A test run in the background ignores SIGINT, and its children would too.
         preexec_fn=lambda: signal.signal(signal.SIGINT, on_sigint),
     )
 

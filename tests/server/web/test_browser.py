@@ -810,6 +810,8 @@ def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):
     for verb in ("Pause", "Resume"):
         click(page, "button", f"{verb}…")
         click(page, "button", f"{verb} the deployment")
+    # A form that was opened on the paused deployment would ask for consent again.
+    expect(page.get_by_role("button", name="Pause…")).to_be_visible()
     click(page, "button", "Promote…")
     enter(page, "it looks fine")
     expect(page.get_by_role("button", name="2 current")).to_be_visible()
