@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.unforked]
 
 ROOT = Path(__file__).parent.parent
 ONLY_BEFORE_THE_START = {
+    "nodestate.client": {"nodestate.client.sync"},
     "nodestate.cli.main": {"nodestate.cli.overview"},
     "nodestate.cli.session": {"nodestate.client", "nodestate.client.environment", "nodestate.languages.templating", "nodestate.languages.templating.answers"},
     "nodestate.cli.cluster.agent": {"nodestate.local.switched"},

@@ -161,8 +161,11 @@ def trusts_its_list_of_servers(real: Any, known: Any) -> Any:
 
 @flaw(UNANSWERED, AGENTS, 0)
 @instead_of(Catalog, "note_own")
-def waits_for_servers_to_tell_of_its_own_checks(*_: Any) -> None:
+def waits_for_servers_to_tell_of_its_own_checks(
+    real: Any, known: Catalog, allocation_id: str, *_: Any
+) -> None:
     """A node's lookups return its own failed service instance until the servers report it."""
+    real(known, allocation_id, {}, ("",))  # the node knows of none of its instances
 
 
 @flaw(UNANSWERED, AGENTS, 0)

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.release
 
 SCENARIO = """
 name = "a short storm"
-duration_ms = 6000  # so that a follower gets a second answer between two elections
+duration_ms = 15000  # so that a follower gets a second answer between two elections
 has_jobs = true
 parts = ["variables", "rotations", "launches", "services", "followers"]
 workload = { clients = 6, operations_per_s = 150.0, nodes = 12, watchers = 1 }

@@ -443,7 +443,7 @@ def heartbeat_answer(api, asked):
         key=asked.key,
         status=asked.status or kept,
         secret_sha256=asked.secret_sha256,
-        at_ns=asked.at_ns,
+        at_ns=api.clock.now_ns(),
         seed=asked.seed,
     )
     outcome = api.replica.apply(command)
