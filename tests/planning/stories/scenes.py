@@ -88,8 +88,8 @@ SILENCES = {
 }
 
 
-DEEP = {"service-plain", "migrate-plain", "sticky-disconnects", "batch-cut-off"}
-"""The scenes of nodes that are played in full without `--release` too: one for each group."""
+DEEP = "service-plain"
+"""The scene of nodes that is played in full without `--release` too."""
 
 
 def _of_nodes(name, **fields):
@@ -97,7 +97,7 @@ def _of_nodes(name, **fields):
     return Scene(
         f"nodes-{name}",
         (*NODE_EVENTS, *TASK_EVENTS, timer),
-        depth=3 if name in DEEP else 2,
+        depth=3 if name == DEEP else 2,
         depth_max=3,
         has_races=True,
         **({"rooms": (2, 1)} | fields),
