@@ -26,7 +26,7 @@ from tests.fsm.states import full_state
 from tests.releases import RELEASES, ROOT, Release, unpack
 from tests.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture
