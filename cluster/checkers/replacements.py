@@ -133,7 +133,8 @@ def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
         )
     if stays(state, ended):
         return True  # the allocation's data is on a node that reboots
-    if job.type.runs_to_completion and _has_reported_success(ended):
+    is_lost_batch = job.type.runs_to_completion and ended.client_status == LOST
+    if is_lost_batch and _has_reported_success(ended):
         return True  # the node fell silent between the tasks' end and the allocation's
     deployment = state.latest_deployment(job.key)
     if deployment is not None and deployment.job_version == job.version:

@@ -55,19 +55,23 @@ def test_an_ended_allocation_without_replacement_or_evaluation_is_found(kind, st
 
 
 @pytest.mark.parametrize(
-    ("kind", "event", "count"),
+    ("kind", "status", "task_state", "event", "count"),
     [
-        ("batch", TaskEvent(type="Terminated"), 0),
-        ("batch", TaskEvent(type="Terminated", exit_code=1), 1),
-        ("batch", TaskEvent(type="Killed"), 1),
-        ("service", TaskEvent(type="Terminated"), 1),
+        ("batch", "lost", "dead", TaskEvent(type="Terminated"), 0),
+        ("batch", "lost", "dead", TaskEvent(type="Terminated", exit_code=1), 1),
+        ("batch", "lost", "dead", TaskEvent(type="Killed"), 1),
+        ("batch", "lost", "pending", TaskEvent(type="Terminated"), 1),
+        ("batch", "failed", "dead", TaskEvent(type="Terminated"), 1),
+        ("service", "lost", "dead", TaskEvent(type="Terminated"), 1),
     ],
 )
-def test_lost_work_needs_no_replacement_only_if_it_was_done(kind, event, count):
+def test_only_lost_batch_work_that_was_done_needs_no_replacement(
+    kind, status, task_state, event, count
+):
     cluster = running(job(kind))
-    tasks = {"t": TaskState(state="dead", events=(event,))}
+    tasks = {"t": TaskState(state=task_state, events=(event,))}
 
-    events = change(cluster, cluster.live()[0], client_status="lost", task_states=tasks)
+    events = change(cluster, cluster.live()[0], client_status=status, task_states=tasks)
 
     assert len([*unexplained_gaps(cluster.state, events)]) == count
 
