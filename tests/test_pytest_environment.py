@@ -253,7 +253,7 @@ def test_on_windows_only_the_fixtures_fail_and_name_wsl(pytester, monkeypatch):
     assert ran.outlines.count(portable.NEEDS_WSL) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.usefixtures("shell")
 @pytest.mark.parametrize("method", [None, "forkserver"])
 @pytest.mark.parametrize("order", [("shell", "fixture"), ("fixture", "shell")])

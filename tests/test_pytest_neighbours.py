@@ -302,7 +302,7 @@ SHUFFLED = """
 LIMIT = "--timeout=120"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_fixtures_work_beside_frozen_clocks_tools_and_untidy_tests(pytester):
     """One run for all: what takes time is to start. The first server starts in frozen time."""
     files = {

@@ -68,7 +68,7 @@ async def test_a_hung_check_ends_with_its_agent_and_the_next_reports_recovery(tm
             await soon(lambda: not any(map(is_alive, processes)))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_a_node_whose_disk_fills_is_drained_repaired_and_opened(tmp_path):
     data, disks = tmp_path / "small", tmp_path / "disks"
     data.mkdir()

@@ -39,7 +39,7 @@ async def run_three_versions(client, ledger, kind="service"):
             await client.operator.save_snapshot(file.write)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["service", "system"])
 async def test_a_sticky_disk_follows_restores_back_and_forward(tmp_path, kind):
     ledger = tmp_path / "ledger"

@@ -149,7 +149,7 @@ async def watch_nodes(client, dns_ports, for_s):
         await asyncio.sleep(0.5)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_a_stalled_disk_or_log_harms_no_task_and_delays_no_stop_on_client_after(
     tmp_path, disk
 ):

@@ -147,7 +147,7 @@ def test_a_served_cluster_is_controlled_over_http_and_ends_with_its_parent():
     until(lambda: not any(map(is_alive, started)))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_cluster_begins_with_a_snapshot_of_nomad_and_hands_out_its_token():
     setup = """sh -c 'curl -fsS "$NOMAD_ADDR/v1/namespace" -H "X-Nomad-Token: $NOMAD_TOKEN" -d "{\\"Name\\": \\"ci\\"}"'"""
     words = [*TEST, "-serve", "-snapshot", OF_NOMAD, "-setup", setup]

@@ -136,7 +136,7 @@ def test_without_a_cluster_nothing_is_killed():
     assert "do not act on servers that honcho or systemd started" in ran.hint
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked
 def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
     (tmp_path / "agent.toml").write_text('name = "mine"')
@@ -183,7 +183,7 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
         assert up.process.wait() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked
 def test_the_agent_of_up_finds_relative_paths_in_the_callers_folder(tmp_path):
     (tmp_path / "msgspec.py").write_text("raise SystemExit('a module of the user')")
@@ -206,7 +206,7 @@ def exported_token(up):
     return subprocess.check_output(shell, text=True).strip()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked
 def test_up_with_acls_runs_both_kinds_of_nodes_and_survives_a_restart(tmp_path):
     flags = "-node", "-nodes=2", "-data-dir=kept"
@@ -296,7 +296,7 @@ def test_up_from_a_snapshot_on_a_port_in_use_leaves_the_data_directory_empty(tmp
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_rehearsal_takes_the_folder_of_a_wiped_cluster(tmp_path):
     kept = tmp_path / "kept"
     flags = "-servers=1", f"-data-dir={kept}"
@@ -311,7 +311,7 @@ def test_a_rehearsal_takes_the_folder_of_a_wiped_cluster(tmp_path):
     assert any(kept.glob("data/server1/rescued/*.snap"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked
 def test_up_from_a_nomad_snapshot_keeps_no_secrets_and_survives_a_restart(tmp_path):
     kept, dc1 = tmp_path / "kept", '-filter=Datacenter == "dc1"'

@@ -106,7 +106,7 @@ def test_a_cluster_is_isolated_killed_and_healed_and_ctrl_c_stops_all(terminal):
         assert "server stopped" in files.log_path.read_text().splitlines()[-1]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked
 def test_lab_up_outlives_its_last_server_and_heal_starts_that_server(terminal):
     up = terminal.up()

@@ -189,6 +189,7 @@ def test_a_start_on_a_harmed_folder_has_the_expected_nodes_or_names_a_remedy(
         assert REMEDY.search(complaint), complaint
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("act", ACTS)
 @pytest.mark.parametrize("what", [*FILES, FOLDER])
 def test_a_folder_harmed_while_serving_still_starts_or_names_a_remedy(

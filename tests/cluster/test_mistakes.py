@@ -68,6 +68,7 @@ def test_the_verdict_names_what_could_not_be_played_or_judged(operations, named)
     assert named in to_text(check_played(histories[0]))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "operations",
     [

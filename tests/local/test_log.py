@@ -68,7 +68,7 @@ def digest_of(state):
     return sha256(b"".join(digest for _, digest in digests)).hexdigest()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked  # `local` finds the cluster by its command lines
 def test_local_log_and_operator_journal_work_during_writes_and_compaction(tmp_path):
     settings = {f"NODESTATE_{name.upper()}": str(x) for name, x in SETTINGS.items()}

@@ -34,6 +34,7 @@ def delete_data(directory):
     shutil.rmtree((directory / "data").rename(directory / "gone"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("count", "waits"),
     [

@@ -133,6 +133,7 @@ def test_up_ends_a_fault_in_time_and_starts_the_server_that_it_has_stopped(termi
     until(lambda: "server3 serves again" in terminal.up.output()[before:])
 
 
+@pytest.mark.release
 def test_heal_adds_a_removed_server_which_a_wipe_needs(terminal):
     until(
         lambda: (

@@ -91,6 +91,7 @@ def test_the_examples_of_a_page_run(page, printed, capsys):
     assert printed in capsys.readouterr().out
 
 
+@pytest.mark.release
 def test_the_examples_of_the_fixtures_find_the_bug_and_pass_without_it(
     pytester, users_cluster
 ):
@@ -120,6 +121,7 @@ def test_the_examples_of_the_fixtures_find_the_bug_and_pass_without_it(
     assert printed in ran.stdout.str()
 
 
+@pytest.mark.release
 def test_a_tool_under_nodestate_test_reaches_only_the_tests_cluster(
     users_cluster, tmp_path
 ):

@@ -62,6 +62,7 @@ class Projection:
         until(lambda: self.rows() == wanted)
 
 
+@pytest.mark.release
 def test_the_projection_outlasts_kills_restores_and_a_new_cluster(tmp_path):
     with running_cluster(3) as cluster:
         projection, nodes = Projection(cluster, tmp_path), cluster.client.nodes

@@ -244,6 +244,7 @@ def test_pytest_finds_the_fixtures_of_an_installed_wheel(programs, tmp_path):
     assert ran.returncode == 0, ran.stdout
 
 
+@pytest.mark.release
 def test_the_commands_of_the_quick_start_work(programs, tmp_path):
     reader = Reader("docs/start/quick-start.md", programs, tmp_path)
 
@@ -390,6 +391,7 @@ def search_for_the_node(reader):
         assert [row["Subjects"] for row in rows] == [["web1"]] * 5
 
 
+@pytest.mark.release
 def test_the_commands_of_the_log_guide_print_what_it_shows(programs, tmp_path):
     reader = Reader(LOG_GUIDE, programs, tmp_path)
     reader.environment |= SLOW_ELECTIONS

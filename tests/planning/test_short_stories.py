@@ -69,9 +69,9 @@ def test_every_pair_of_node_events_meets_in_a_race():
     def note(story, step):
         if len(step.kinds) == 2:
             raced.add(frozenset(step.kinds))
-        return len(story) < scene.depth  # the other test plays the longest stories
+        return len(story) < scene.depth_max  # the other test plays the longest stories
 
-    list(search(scene, scene.depth, note))
+    list(search(scene, scene.depth_max, note))
 
     pairs = set(map(frozenset, combinations_with_replacement(events.NODE_EVENTS, 2)))
     assert [[kind.__name__ for kind in one] for one in pairs - raced] == []

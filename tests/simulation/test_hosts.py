@@ -65,7 +65,7 @@ EFFECTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.sweep
 def test_real_agents_break_no_promise_and_each_kind_of_fault_takes_effect():
     verdicts = play_seeds(sweeps.sliced(SEEDS), 0, AGENTS)

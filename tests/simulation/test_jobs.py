@@ -27,7 +27,11 @@ from cluster.workload.operations import (
 )
 from tests.runner import sweeps
 
-GROUPS = [(1, 3, 8), (105, 5, 4), (201, 1, 6)]
+GROUPS = [
+    (1, 3, 8),
+    pytest.param(105, 5, 4, marks=pytest.mark.release),
+    pytest.param(201, 1, 6, marks=pytest.mark.release),
+]
 
 
 @pytest.mark.slow

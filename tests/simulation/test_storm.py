@@ -122,7 +122,7 @@ def test_a_scenario_replays_with_the_same_trace_and_verdict(seed, kinds):
     assert one == other
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.sweep
 def test_the_trace_does_not_depend_on_the_hash_seed():
     """The same seeds in processes that hash differently: every message is the same."""

@@ -85,6 +85,7 @@ def test_a_token_needs_acls():
         cluster.token_for(READS_NODES)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("virtual_time", [True, False])
 @pytest.mark.parametrize("fault", ["kill", "wipe"])
 def test_a_schedule_of_faults_runs_with_acls(virtual_time, fault):
@@ -172,6 +173,7 @@ def test_only_the_tool_gets_the_token_of_the_policy(policy):
     assert f" -policy {policy} " in json.loads(ran.out)["Runs"][0]["Replay"]
 
 
+@pytest.mark.release
 @needs_curl
 @pytest.mark.parametrize(
     ("flags", "script", "said"),
@@ -225,6 +227,7 @@ def test_a_report_has_no_token():
     assert "?next_token=1&X-Nomad-Token=<token>&token=<token> " in sent.text()
 
 
+@pytest.mark.release
 def test_the_control_port_gives_tokens_and_a_reset_drops_them(policy):
     words = [
         sys.executable,

@@ -28,6 +28,7 @@ def testbed():
         yield running
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "kind", ["script", pytest.param("daemon", marks=pytest.mark.release)]
 )
@@ -61,6 +62,7 @@ def test_a_script_may_refuse_to_work_on_another_cluster(testbed):
     assert search.play(TRIAL).verdict == "failed"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("snapshot", [None, OF_NOMAD], ids=["plain", "snapshot"])
 def test_the_earlier_cluster_differs_in_its_id_its_nodes_and_a_shorter_log(snapshot):
     def look():

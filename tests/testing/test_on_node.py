@@ -246,7 +246,7 @@ def test_each_reset_leaves_work_only_on_the_node_that_its_scene_names(testbed):
         assert "".join(filter(testbed.stubs.work_on, (own, other))) == node_id
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fate", "expected"),
     [

@@ -190,7 +190,7 @@ def test_each_run_begins_with_the_nodes_that_the_set_up_left(fates, left, monkey
             assert [one.status for one in listed] == left
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("steps", "left"),
     [
@@ -352,7 +352,7 @@ def test_no_real_address_of_a_snapshot_stays_in_nodes_allocations_or_services():
     assert (meta["url"], meta["list"]) == (f"http://{meta['v6']}:80/", "[abc] a::b")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_nodes_of_a_snapshot_have_reserved_addresses():
     with running_testbed(0, OF_NOMAD, os.environ) as testbed:
         nodes = testbed.cluster.client.nodes
