@@ -10,6 +10,7 @@ from nodestate.jobspec.placement_rules import (
     NO_DISTINCT_HOSTS,
     NOT_ON_OWN_AGENT,
 )
+from nodestate.jobspec.rules import DATACENTERS_MAX
 from nodestate.jobspec.submission import MORE_WARNINGS, read_submission, strict_faults
 from nodestate.model.node import Node
 
@@ -276,6 +277,24 @@ def test_the_limits_of_our_own_agent_are_warned_of(task, attributes, lack):
 
     assert [lack in one for one in found] == ([True] if lack else [])
     assert not of_nomad
+
+
+def test_a_hostname_that_our_agent_ignores_is_warned_of():
+    own = {"nomad.version": "1.6.3+nodestate"}
+    tasks = [{"Driver": "raw_exec", "Config": {"command": "x"}}]
+
+    found = warnings(None, own, Networks=[{"Hostname": "web"}], Tasks=tasks)
+
+    assert "ignores dns and hostname" in "".join(found)
+
+
+def test_no_node_is_matched_against_more_datacenters_than_a_job_may_have():
+    def found(count):
+        job = {"Datacenters": [f"dc{number}" for number in range(count)]}
+        return warnings(job, AGENT, Services=[{"Name": "web"}])
+
+    assert NO_CONSUL in found(DATACENTERS_MAX)
+    assert NO_CONSUL not in found(DATACENTERS_MAX + 1)
 
 
 def test_a_disk_does_not_migrate_between_agents_with_acls():

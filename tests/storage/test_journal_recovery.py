@@ -5,6 +5,7 @@ import random
 import struct
 
 import pytest
+from structlog.testing import capture_logs
 
 from nodestate.errors import CorruptRecordError, JournalError
 from nodestate.storage.journal_recovery import recover
@@ -121,6 +122,18 @@ async def test_a_tail_that_was_not_durable_is_cut_at_any_length(disk):
         again = open_journal(with_files({FIRST: torn}))
         assert 3 <= again.last_index() <= 7, length
         assert contents(again)[2] == contents(journal)[2][: again.last_index()]
+
+
+async def test_the_log_says_how_many_bytes_were_cut(disk):
+    await written(disk, entries(1, 3))
+    durable = disk.read_file(FIRST).rstrip(b"\0")
+    torn = (durable + b"torn").ljust(SEGMENT_BYTES, b"\0")
+
+    with capture_logs() as logs:
+        open_journal(with_files({FIRST: torn}))
+
+    (cut,) = (one for one in logs if one["event"] == "journal tail cut")
+    assert cut["offset_bytes"] + cut["cut_bytes"] == len(durable + b"torn")
 
 
 async def test_a_cut_tail_never_comes_back(disk):
@@ -395,6 +408,30 @@ async def test_a_segment_whose_header_contradicts_the_preceding_log_is_refused()
     text = refuses(with_files({**files, SECOND: other.read_file(SECOND)}))
 
     assert "LogBase(index=4, term=2) is not where the log was before it" in text
+
+
+@pytest.mark.parametrize(
+    ("changes", "fault"),
+    [
+        ({"number": 3}, "segment 3, expected 2"),
+        ({"hard_state": HardState(1, "server2")}, "expected HardState(term=0"),
+        ({"log_end": LogBase(0, 3)}, "is not where the log was before it"),
+    ],
+)
+def test_an_intact_header_that_does_not_continue_the_journal_is_refused(changes, fault):
+    def segment(number, /, **changes):
+        header = Segment(number, SEGMENT_BYTES, HardState(0, None), LogBase(0, 0))
+        payload = encode_segment(header._replace(**changes))
+        record = encode_record(
+            RecordKind.SEGMENT, payload, position=0, synced=0, number=number, offset=0
+        )
+        return record.ljust(SEGMENT_BYTES, b"\0")
+
+    assert open_journal(with_files({FIRST: segment(1), SECOND: segment(2)}))
+    text = refuses(with_files({FIRST: segment(1), SECOND: segment(2, **changes)}))
+
+    assert text.startswith(f"{SECOND}, byte 0: ")
+    assert fault in text
 
 
 def test_a_snapshot_without_a_journal_is_refused():
