@@ -39,4 +39,4 @@ Each package begins with a note like this one. docs/internals/architecture.md ha
 packages. To call a cluster from Python, see `client/`.
 """
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"

@@ -75,7 +75,6 @@ from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, DrainStrategy, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import Origin
 from nodestate.model.secrets import REDACTED
-from nodestate.model.versions import AWAITED_DISKS_VERSION
 from nodestate.raft.entries import Body, Envelope
 from nodestate.storage.snapshot_format import SnapshotScanner, decode_frame
 
@@ -408,7 +407,7 @@ def _has_work_to_drain(state: State, key: NodeKey, at_ns: int) -> bool:
 def _is_extended(state: State, named: CompletedDrain, at_ns: int) -> bool:
     """Say whether a drain was to end for its deadline, which is later now: a disk may be left."""
     strategy = drain_of(state, named.key)
-    if strategy is None or state.version < AWAITED_DISKS_VERSION:
+    if strategy is None:
         return False
     return named.deadline_reached and not is_forced(strategy, at_ns)
 

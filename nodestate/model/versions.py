@@ -11,8 +11,8 @@ is left out of snapshots and digests. The default must mean what older entries m
 
 Releases and their versions: 0.1.0 has 3 (commit ed888dc) or 4 (commit 1855ed5), 0.2.0 has 5,
 0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, 0.6.0 has 9, 0.7.0 and 0.8.0 have 10, 0.9.0 to 0.11.0
-have 11, 0.12.0 has 12, 0.13.0 has 13, and 0.14.0 has 14. `/v1/agent/self` shows the cluster's
-version as `state_version`, and the newest that the server knows as `state_version_max`.
+have 11, 0.12.0 has 12, 0.13.0 has 13, 0.14.0 has 14, and 0.15.0 has 15. `/v1/agent/self` shows the
+cluster's version as `state_version`, and the newest that the server knows as `state_version_max`.
 """
 
 from collections.abc import Iterable
@@ -209,9 +209,9 @@ stopped at once. A shutdown with a wait of zero drains its node like any other d
 AWAITED_DISKS_VERSION: Final = 14
 """A drain is not completed for a deadline that has been extended since: it may wait for a disk. A
 replacement that waits for a disk is stopped if its batch work finishes."""
-LATEST_VERSION: Final = 14
+LATEST_VERSION: Final = 15
 """The newest version of the state that this code knows."""
-OLDEST_LIVE_VERSION: Final = 13
+OLDEST_LIVE_VERSION: Final = 14
 """The version of the previous release. No command but `RaiseVersion` is proposed below it, so
 handlers of writes, the leader and the planner know no older rules.
 

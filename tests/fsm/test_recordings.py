@@ -34,6 +34,7 @@ PINNED = {
     "ee97fea-v11": (11, 84),
     "b2b676e-v12": (12, 84),
     "925748f-v13": (13, 84),
+    "0894f7b-v14": (14, 84),
 }
 # The records of ed888dc have fewer fields than any later release writes, so its states
 # are compared after loading. The newest comes first, since a sliced sweep keeps that one.

@@ -298,3 +298,15 @@ def migrations(user, name):
     until(lambda: len(user.allocations(name)) == 2)
     user.report(old, "complete", "Started", "Killing", "Killed")
     until(lambda: not user.get(f"/v1/node/{id_of(name)}")["Drain"])
+
+
+@since(14)
+def firm_marks(user, name):
+    """During a shutdown, `alloc stop` stops an allocation in its own entry."""
+    user.join(name, name)
+    user.run(job(name, name))
+    (old,) = user.allocations(name)
+    user.as_node(name, "shutdown", Wait=FAR_NS)
+    user.put(f"/v1/allocation/{old['ID']}/stop")
+    assert user.allocations(name)[0]["DesiredStatus"] == "stop"
+    user.wait_for_scheduler()
