@@ -21,7 +21,7 @@ class HistoryOptions(TypedDict, total=False):
     `by` is an actor or a token's name. `text` is searched for in reasons, operations, names and
     ids, and `value` in the changed fields. `since` and `until` are in RFC 3339 if given as
     strings. Pass an answer's `next_token` to get the next page, or the first page's `position` as
-    `after` to get the later entries.
+    `after` to get the later entries; each page's `gaps` then has those that may be missing.
     """
 
     by: str

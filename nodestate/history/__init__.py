@@ -11,6 +11,7 @@ encoding, and old changes can be dropped without a checkpoint.
 - `copying` fills gaps from peers, and answers the peers' requests.
 - `erasing` says which changes an erasure covers.
 - `reading` returns pages of entries and old tables; `differences` compares two records.
+- `following` sees to it that a reader with a position misses no entry without being told.
 - `restores` finds the restores that may have changed a record, which its entries do not show.
 - `outages` finds when nodes were down, and `uptime` adds that up for each node.
 

@@ -31,8 +31,8 @@ BACKOFF_S_MAX: Final = 300.0
 AWAITED_BACKOFF_S_MAX: Final = 4.0
 """The back-off between attempts to copy lost entries, beyond which they count as an ordinary gap.
 
-Until then, while peers are asked for the entries that damage has destroyed, reads that need those
-entries are refused.
+Until then a follower who needs those entries is refused. So is any other reader, if damage has
+destroyed them.
 """
 
 AskPeer = Callable[[str, bytes], Awaitable[bytes]]
@@ -83,7 +83,7 @@ async def fill_gaps(
     while True:
         await wait_or_set(history.gap_found, history.clock, backoff_s if left else None)
         history.gap_found.clear()
-        revision = history.revision
+        revision, last_index = history.revision, history.unwritten_index() - 1
         for peer_id in peer_ids():
             try:
                 await _copy_from(history, peer_id, ask)
@@ -95,7 +95,7 @@ async def fill_gaps(
         )
         is_settled = not left or backoff_s > AWAITED_BACKOFF_S_MAX
         if is_settled and history.revision == revision:
-            history.awaits_copy = False
+            history.awaits_copy, history.asked_index = False, last_index
 
 
 async def _copy_from(history: History, peer_id: str, ask: AskPeer) -> None:

@@ -80,7 +80,7 @@ STEP_CHANGES: Final = 16
 """How many changes are decoded between two checks of whether to let other tasks run."""
 UNDONE_RECORDS_MAX: Final = 200_000
 """The maximum number of old records of one table that a read of the past may hold in memory."""
-COPYING: Final = "the history was damaged here, and is being copied; try again"
+COPYING: Final = "a part of the history is being copied from other servers; try again"
 
 _FIRST: Final = attrgetter("first")
 _LAST: Final = attrgetter("last")

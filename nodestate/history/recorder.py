@@ -122,6 +122,8 @@ class History:
         self.awaits_copy = False
         """Whether damage may have left gaps, and the attempts to fill them from peers are not yet
         over."""
+        self.asked_index = 0
+        """The index up to which the attempts to fill gaps from peers are over."""
         # The open batch
         self._first = 1
         self._table_indexes: dict[str, int] = {}  # before entry `_first`
@@ -340,6 +342,16 @@ class History:
         ends = [(0, self._trimmed_index), *known, (end, end)]
         return [(a + 1, b - 1) for (_, a), (b, _) in pairwise(ends) if a + 1 < b]
 
+    def may_get_copy(self, first: int, last: int) -> bool:
+        """Say whether a peer may soon supply any of these entries, which this server lacks.
+
+        Only entries from before the start or a snapshot install count. Later entries are lacking
+        because this server is overloaded, which may go on for any time.
+        """
+        first = max(first, self.asked_index + 1, self._trimmed_index + 1)
+        can_copy = bool(self.peer_ids()) and not self.problem
+        return can_copy and first <= min(last, self.began_index)
+
     async def add_copies(self, chunks: Sequence[Indexed]) -> int:
         """Store the parts of a peer's chunks that lie in gaps; return how many were stored."""
         missing: list[Indexed] = []
@@ -505,7 +517,8 @@ class History:
             some = [*islice(self._queue, count)]
             await self._store(await self._pack(some))
             while self._queue and self._queue[0].batch.last <= some[-1].batch.last:
-                self._dequeue()
+                if self._dequeue().last + 1 < self.unwritten_index():
+                    self._has_new_gap = True  # `gaps` did not see past this batch
         if is_synced:
             await self.file.sync()
         await self._revisit()

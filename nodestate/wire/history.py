@@ -90,7 +90,8 @@ class HistoryRestore(Record, frozen=True, kw_only=True):
 class HistoryPage(Record, frozen=True, kw_only=True):
     """A page of history entries, the newest first, and how far back this server's history goes.
 
-    The server knows the entries after `Begins`, except those in `Gaps`. Reads with the parameter
+    The server knows the entries after `Begins`, except those in `Gaps`. With `after` or
+    `after_index`, `Gaps` also has the wanted entries up to `Begins`. Reads with the parameter
     `at` or `at_index` reach back to `TravelBegins`. `Problem` is set if the server's history file
     cannot be used, and says why. `FilteredByACLs` says that the token may not read everything; it
     does not say that anything was left out. If the request names a record by its id or name,

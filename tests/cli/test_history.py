@@ -244,6 +244,64 @@ async def test_history_follow_prints_each_entry_once_and_retries_after_a_503(
     assert afters == [None, "5", "5", "5", "9"]
 
 
+def followed(index, *indexes, cluster="ours", token="", **page):
+    """Return a page with entries at `indexes`, of a server that has applied `index`."""
+    headers = {
+        "X-Nomad-Index": str(max(indexes, default=1)),
+        "X-Nomad-NextToken": token,
+        "X-Nodestate-Cluster": cluster,
+        "X-Nodestate-Position": f"{index}@{cluster}",
+    }
+    entries = [{"Index": one} for one in indexes]
+    return Answer({"Entries": entries, **page}, headers=headers)
+
+
+async def follow(scripted, run, *pages):
+    """Return the printed indexes, the warnings, and each `after_index` that was sent."""
+    scripted.on("/v1/history", *pages, Answer("Permission denied", status=403))
+    ran = await run("history -follow -json")
+    return (
+        [json.loads(one)["Index"] for one in ran.out.splitlines()],
+        [one for one in ran.err.splitlines() if one.startswith("Warning")],
+        [
+            one.query["after_index"]
+            for one in scripted.asked
+            if "after_index" in one.query
+        ],
+    )
+
+
+async def test_history_follow_tells_of_the_gaps_of_each_page_once(scripted, run):
+    old, new = {"FirstIndex": 2, "LastIndex": 3}, {"FirstIndex": 6, "LastIndex": 7}
+
+    printed, warnings, afters = await follow(
+        scripted,
+        run,
+        followed(4, 4, Gaps=[old]),
+        followed(20, 9, token="8", Gaps=[old]),
+        followed(20, 5, Gaps=[old, new]),
+        followed(21, 21, Gaps=[old, new]),
+    )
+
+    assert printed == [4, 5, 9, 21]
+    assert [one.partition("entries ")[2] for one in warnings] == ["2 to 3", "6 to 7"]
+    assert afters == ["4", "4", "20", "21"]
+
+
+async def test_history_follow_begins_anew_in_another_cluster(scripted, run):
+    printed, warnings, afters = await follow(
+        scripted,
+        run,
+        followed(50, 50),
+        followed(7, cluster="new"),
+        followed(7, 7, 6, cluster="new"),
+    )
+
+    assert printed == [50, 6, 7]
+    assert ["another cluster" in one for one in warnings] == [True]
+    assert afters == ["50", "1", "7"]
+
+
 @pytest.mark.slow
 async def test_status_commands_with_at_reproduce_their_earlier_output(api, typed):
     await run_job(api)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from nodestate.errors import DamagedChunkError, NoLeaderError
 from nodestate.history import copying
 from nodestate.history.chunks import UNPACKED_BYTES_MAX, Stored
+from nodestate.history.recorder import UPKEEP_S
 from nodestate.model.encoding import MSGPACK
 from tests.build import key
 from tests.frames import without_size
@@ -129,6 +130,31 @@ async def test_the_gap_after_a_snapshot_install_is_filled_from_a_peers_chunks(st
     kept.replica.history = kept.history
     kept.history.begin(state, kept.index)
     kept.apply(*peer.commands[12:])
+    await peers.rest()
+
+    await kept.check_from(1)
+
+
+async def test_a_gap_that_arises_while_the_file_is_being_written_is_filled(
+    start, monkeypatch
+):
+    peer, kept = start("peer"), start()
+    await peer.write(3)
+    peers = Peers(kept, peer=peer)
+    kept.apply(*peer.commands[:3])
+    check = kept.history.file.check
+
+    async def install_snapshot():
+        monkeypatch.setattr(kept.history.file, "check", check)
+        kept.replica.history = None
+        kept.replica.state().on_change.clear()
+        kept.apply(*peer.commands[3:])
+        kept.replica.history = kept.history
+        kept.history.begin(kept.replica.state(), kept.index)
+
+    await peers.rest()
+    monkeypatch.setattr(kept.history.file, "check", install_snapshot)
+    await peers.rest(UPKEEP_S)
     await peers.rest()
 
     await kept.check_from(1)

@@ -41,13 +41,16 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import SHORT_ID, counted, point_in_time, short_id
 from nodestate.cli.watching import LOOKS_APART_S, RETRY_S
 from nodestate.client import NOW, Client, Query, Read, Reading
+from nodestate.client.messages import differ
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.formats.texts import common_length
 from nodestate.model.command import AGENT_PREFIX
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.node_id import typed_digits
+from nodestate.model.settings import FIRST_INDEX
 from nodestate.model.text import Timestamp, format_duration
+from nodestate.wire.events import parse_position
 from nodestate.wire.history import (
     FieldChange,
     HistoryEntry,
@@ -71,6 +74,7 @@ CONTEXT_LENGTH: Final = 30
 
 _READING: Final = "Error reading history"
 _FILTERED: Final = "Only changes to records that the token may read are shown"
+_OTHER_CLUSTER: Final = "Warning: another cluster answers now; the last entries of the old one may be missing"
 _KIND_OF_WORD: Final = {
     word: kind
     for kind, *others in (
@@ -393,11 +397,11 @@ async def _show(session: Session, ask: Ask, subject: str) -> HistoryPage:
         until=rfc3339_flag(session, "until"),
     )
     entries: list[HistoryEntry] = []
-    index, per_page = 0, min(args.n or PER_PAGE_MAX, PER_PAGE_MAX)
+    first, per_page = None, min(args.n or PER_PAGE_MAX, PER_PAGE_MAX)
     with error_prefix(_READING):
         async with aclosing(_pages(partial(ask, per_page=per_page))) as pages:
             async for page in pages:
-                index = index or page.index
+                first = first or page
                 entries += _telling(session, page.value)
                 if 0 < args.n <= len(entries):
                     break
@@ -405,7 +409,10 @@ async def _show(session: Session, ask: Ask, subject: str) -> HistoryPage:
     entries = entries[: args.n or None]
     whole = replace(page.value, entries=tuple(entries))
     if args.follow:
-        await _follow(session, ask, whole, index, subject)
+        assert first is not None
+        for note in _notes(whole, has_more=has_more):
+            session.console.error(note)
+        await _follow(session, ask, whole, first, subject)
     elif not session.wrote_json(whole):
         for entry in entries:
             _write(session, entry)
@@ -451,10 +458,11 @@ def _without_routine(change: RecordChange) -> RecordChange | None:
 
 
 async def _follow(
-    session: Session, ask: Ask, first: HistoryPage, index: int, subject: str
+    session: Session, ask: Ask, past: HistoryPage, first: Read[Any], subject: str
 ) -> None:
-    """Print the page `first`, then each new entry after `index`; only an error ends this."""
-    entries, restores = [*first.entries], first.restores
+    """Print `past`, whose first page was `first`, then each new entry; only an error ends this."""
+    entries, restores = [*past.entries], past.restores
+    index, cluster_id = _reached_index(first), first.cluster_id
     is_failing, told_index = False, 0
     while True:
         for entry in reversed(entries):
@@ -466,7 +474,7 @@ async def _follow(
         session.console.check_reader()
         later = partial(ask, after_index=index, per_page=PER_PAGE_MAX)
         try:
-            waiting = Query(index=index)
+            waiting = Query(index=index, cluster_id=cluster_id)
             pages = [one async for one in _pages(later, waiting)]
         except NodestateError as error:
             if not is_temporary(error):
@@ -476,15 +484,31 @@ async def _follow(
             entries, is_failing = [], True
             await asyncio.sleep(RETRY_S)
             continue
-        for warning in _gap_warnings(pages[0].value, index):
+        if differ(pages[0].cluster_id, cluster_id):
+            session.console.error(_OTHER_CLUSTER)
+            entries, restores, told_index = [], (), 0
+            index, cluster_id = FIRST_INDEX, pages[0].cluster_id
+            continue
+        # Each page may have come from another server.
+        warnings = (one for page in pages for one in _gap_warnings(page.value, index))
+        for warning in dict.fromkeys(warnings):
             session.console.error(warning)
         entries = [entry for page in pages for entry in _telling(session, page.value)]
         restores = pages[-1].value.restores
         newest = (entry.index for page in pages for entry in page.value.entries)
-        index, is_failing = max(index, pages[0].index, *newest), False
+        index, is_failing = max(index, _reached_index(pages[0]), *newest), False
         # In a busy cluster, unrelated changes end the wait all the time.
         if not entries:
             await asyncio.sleep(LOOKS_APART_S)
+
+
+def _reached_index(first: Read[Any]) -> int:
+    """Return the index up to which the pages that begin with `first` leave nothing out.
+
+    The read's own index stays old while the chosen records do not change. From there, each later
+    read would tell of gaps that the reader has long passed.
+    """
+    return parse_position(first.position).next_index - 1
 
 
 def _warn_of_restores(

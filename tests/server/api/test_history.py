@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.fsm.tables import Change
 from nodestate.history import kinds, reading, recorder
+from nodestate.history.file import Found
 from nodestate.model.text import format_rfc3339
 from nodestate.wire.nodes import REASON_CHARACTERS_MAX
 from tests.build import node_body
@@ -157,6 +158,54 @@ async def test_a_stored_position_skips_only_the_entries_of_its_own_cluster(api):
     foreign = await entries(api, f"kind=node&after={first}@other")
 
     assert (each(own, "Index"), each(foreign, "Index")) == ([later], [later, first])
+
+
+async def trimmed(api):
+    """Make three changes of a node, trim the first two, and return the indexes of all three."""
+    indexes = [(await api.register()).index, (await set_node(api, CLOSE)).index]
+    await write_down(api)
+    await api.replica.history._drop_oldest(1)
+    return [*indexes, (await set_node(api, OPEN)).index]
+
+
+async def test_the_entries_that_were_trimmed_after_a_position_are_a_gap(api):
+    first, lost, kept = await trimmed(api)
+    api.replica.history.peer_ids = lambda: ["peer"]  # what was trimmed is not copied
+
+    async def told(query):
+        page = (await api.get(f"/v1/history?{query}")).json
+        return each(page["Entries"], "Index"), [[*one.values()] for one in page["Gaps"]]
+
+    assert await told(f"after_index={first}") == ([kept], [[lost, lost]])
+    assert await told(f"after={kept}@other") == ([kept], [[2, lost]])
+    assert await told(f"after_index={lost}") == ([kept], [])
+    assert await told("after=0") == ([kept], [])
+    assert await told(f"kind=job&after_index={first}") == ([], [])  # no job has changed
+
+
+async def test_a_follower_asks_again_if_its_entries_are_trimmed_during_the_search(
+    api, monkeypatch
+):
+    first = (await api.register()).index
+    await set_node(api, CLOSE)
+    await write_down(api)
+    history = api.replica.history
+
+    async def find_nothing(_):
+        await history._drop_oldest(1)
+        return Found({}, frozenset())
+
+    monkeypatch.setattr(history.file, "find", find_nothing)
+
+    assert (await api.get(f"{NODE_PATH}/history?after_index={first}")).status == 503
+
+
+async def test_a_follower_gets_no_later_page_from_a_server_that_is_behind(api):
+    last = (await api.register()).index
+    path = f"/v1/history?stale&after_index={last}&next_token="
+
+    assert (await api.get(f"{path}{last}")).status == 200
+    assert (await api.get(f"{path}{last + 1}")).status == 503
 
 
 # Searching

@@ -300,6 +300,31 @@ def test_history_is_searched_paged_and_followed(server, page):
     expect(main(page)).to_contain_text("Disk full.This server lacks the entries 5 to 8")
 
 
+def test_the_history_shows_the_entries_of_a_gap_once_the_server_has_them(server, page):
+    since = now_ms()
+    node = server.add_node()
+    server.client.nodes.set_eligibility(node.id, "ineligible", reason="copied later")
+
+    def lack_newest(route):
+        answer = route.fetch()
+        known = answer.json()
+        lost = known["Entries"].pop(0)["Index"]
+        gaps = [{"FirstIndex": lost, "LastIndex": lost}]
+        route.fulfill(response=answer, json=known | {"Gaps": gaps})
+
+    def is_first_read(url):
+        return "since=" in url and "/v1/history" in url and "after_index" not in url
+
+    page.route(is_first_read, lack_newest)
+    page.goto(f"{server.url}/ui/history?since={since}")
+    expect(main(page)).to_contain_text("This server lacks the entries")
+    page.unroute(is_first_read)
+    server.client.nodes.set_eligibility(node.id, "eligible", reason="newer")
+
+    expect(lines(page)).to_contain_text(["newer", "copied later"])
+    expect(main(page)).not_to_contain_text("This server lacks the entries")
+
+
 def test_the_change_feed_merges_only_related_changes_into_one_line(server, page):
     def entry(second, kind, name, field, before, after, reason=""):
         fields = [{"Name": field, "Before": before, "After": after}]

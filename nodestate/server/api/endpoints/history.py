@@ -17,12 +17,14 @@ from nodestate.fsm.state import (
     VARIABLES,
     State,
 )
+from nodestate.history.following import page_for_follower
 from nodestate.history.kinds import KINDS, LEADER, MEMBERS, RESTORE, TABLE_OF_WORD
 from nodestate.history.reading import Sees, Subject, Wanted
 from nodestate.history.recorder import HISTORY_KEY
 from nodestate.history.restores import restores_beside
 from nodestate.languages.query.paging import parse_per_page
 from nodestate.model.node_id import node_key, record_id
+from nodestate.model.settings import FIRST_INDEX
 from nodestate.model.text import excerpt
 from nodestate.server.api import request
 from nodestate.server.api.call import (
@@ -212,7 +214,7 @@ def _sees(call: HttpCall, namespace: str) -> Sees:
 
 
 def _after_index(call: HttpCall) -> int:
-    """Return the index up to which the client has the entries; in another cluster it has none."""
+    """Return the index up to which the client has the entries, or 0 if it is not following."""
     index, after = (
         parse_number(call.query, "after_index") or 0,
         read_position(call.query),
@@ -222,7 +224,7 @@ def _after_index(call: HttpCall) -> int:
     if index:
         raise RequestError("give `after` or `after_index`, not both")
     if after.is_foreign_to(call.backend.admin.cluster_id):
-        return 0
+        return FIRST_INDEX  # the cluster's formation, which is no entry of the history
     return max(after.next_index - 1, 0)
 
 
@@ -268,9 +270,13 @@ async def _answer(
     options = await begin_read(call)
     await read(call, options, index, HISTORY_KEY)
     async with timeline_of(call) as timeline:
-        headers = read_headers(call, options, index(call.backend.view.state()))
+        changed_index = index(call.backend.view.state())
+        headers = read_headers(call, options, changed_index)
         wanted = replace(wanted, sees=_sees(call, namespace))
-        page, next_index = await timeline.page(wanted)
+        if 0 < wanted.after_index < max(changed_index, wanted.last_index or 0):
+            page, next_index = await page_for_follower(history, timeline, wanted)
+        else:
+            page, next_index = await timeline.page(wanted)
         tells_who = call.identity().permissions.allows_operator_read
         restores = await restores_beside(page, timeline, wanted, tells_who=tells_who)
     page = replace(page, filtered_by_acls=_is_filtered(call), restores=restores)

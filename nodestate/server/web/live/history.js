@@ -1,6 +1,7 @@
 // Reads the server's history, the newest first, and keeps what was read current.
 import { sum } from "../format.js";
 import { readPage, sleep } from "./api.js";
+import { fleet } from "./fleet.js";
 import { changesOf, isRoutine, isVerb, toLines } from "./sentences.js";
 
 const PAGES_MAX = 4;
@@ -27,7 +28,12 @@ export async function followHistory(wanted, signal, show) {
   let read = null;
   let readVersion;
   let waits = false;
+  let copyVersion;
   for (; !signal.aborted; await sleep(LOOK_MS)) {
+    // The page has read the fleet anew, perhaps from a cluster with other indexes.
+    if (copyVersion !== fleet.copyVersion && !isPaused()) {
+      [read, copyVersion] = [null, fleet.copyVersion];
+    }
     const isCurrent = read && (isPaused() || (version && version() === readVersion));
     if (isCurrent || document.hidden) continue;
     const asked = version?.();
@@ -38,6 +44,10 @@ export async function followHistory(wanted, signal, show) {
       };
       const fresh = await readBack(wanted, { ...query, ...after }, signal);
       if (read && isPaused()) continue;
+      if (read && !hasSameReach(fresh.known, read.known)) {
+        read = null;
+        continue;
+      }
       const restMs = read ? fresh.restMs : 0;
       read = read && !fresh.next ? prepend(fresh, read) : fresh;
       [readVersion, waits] = [asked, !version];
@@ -54,6 +64,11 @@ export async function followHistory(wanted, signal, show) {
     }
   }
 }
+
+/** If not, entries have arrived or gone missing that the lines read so far do not tell of. */
+const hasSameReach = (known, before) =>
+  JSON.stringify(known.Gaps) === JSON.stringify(before.Gaps) &&
+  known.Begins.Index >= before.Begins.Index;
 
 const restMsAfter = (entry) =>
   Math.min(entry.Changes.length * REST_MS_PER_CHANGE, REST_MS_PER_ENTRY_MAX);
