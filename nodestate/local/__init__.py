@@ -9,6 +9,7 @@ the keeper ends, even by SIGKILL. With ACLs, the keeper bootstraps them first (`
 
 Commands in other terminals act on the cluster through `cluster`. They use signals, and files beside
 the data directories: the keeper's lock, requests to start a server, and the `fault_list`.
+A command that changes the cluster first wakes a keeper that Ctrl-Z has suspended.
 
 `faults` declares every kind of *fault* of a server in one table. A fault begins (`breaking`) and
 ends (`healing`) as a change of the list, from which a pure function computes each server's

@@ -44,7 +44,7 @@ def inject(
     # Ask before the fault begins, which may cost the leader its majority.
     may_be_hidden = fault.traits.hits == "links" or fault.kind == SLOW_DISK
     leader = asyncio.run(cluster.ask_leader()) if may_be_hidden else None
-    with cluster.injected.locked():
+    with cluster.changing_faults():
         if for_s is not None:
             fault = replace(fault, ends_at_s=SystemClock().monotonic_s() + for_s)
         before = cluster.faults()
@@ -126,7 +126,7 @@ def wipe(cluster: LocalCluster, server: str) -> None:
     cluster.require_keeper()
     # Hold the lock to the end. Otherwise two wipes could each find the other's server sound, and
     # no leader can be elected once a majority has lost its data.
-    with cluster.injected.locked():
+    with cluster.changing_faults():
         _refuse_unsafe_wipe(cluster, files.name, cluster.faults())
         cluster.injected.put([fault])
         try:

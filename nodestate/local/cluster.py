@@ -330,7 +330,7 @@ class LocalCluster:
             self._require_namespace("pid")  # else its pid names another process here
             os.kill(keeper, SIGTERM)
             if not wait_for_stop(
-                lambda: not self.keeper_pid(),
+                lambda: not self.wake_keeper(),
                 self._saving_pids,
                 self.say,
                 KEEPER_STOP_S,
@@ -356,6 +356,35 @@ class LocalCluster:
                 "command cannot restart them"
             )
 
+    def wake_keeper(self) -> int:
+        """Let the process of `up` go on if it is suspended, as by Ctrl-Z; return `keeper_pid`.
+
+        Call this in each round of a wait for that process: it may be suspended at any time.
+        """
+        if pid := self._suspended_keeper_pid():
+            with suppress(ProcessLookupError):
+                os.kill(pid, SIGCONT)
+            self.say(
+                f"`{self.wording.up}` was suspended, and now runs in the background"
+            )
+        return self.keeper_pid()
+
+    def _suspended_keeper_pid(self) -> int:
+        holder = _read_holder(self._lock)
+        # In another namespace, its pid names another process here.
+        if holder and holder.namespaces["pid"] == _namespace("pid"):
+            with suppress(psutil.Error):
+                if psutil.Process(holder.pid).status() == psutil.STATUS_STOPPED:
+                    return holder.pid
+        return 0
+
+    @contextmanager
+    def changing_faults(self) -> Iterator[None]:
+        """Hold the lock of the faults, with the process of `up` awake to report and end them."""
+        self.wake_keeper()
+        with self.injected.locked():
+            yield
+
     def start(self, files: ServerFiles) -> None:
         """Ask the process of `up` to start a server, so that it is stopped with the others.
 
@@ -373,7 +402,12 @@ class LocalCluster:
 
     def wait_for_start(self, files: ServerFiles, old: int | None) -> None:
         """Wait until a server has a process other than `old`."""
-        if not wait_until(lambda: self.pids().get(files.name, old) != old):
+
+        def has_started() -> bool:
+            self.wake_keeper()
+            return self.pids().get(files.name, old) != old
+
+        if not wait_until(has_started):
             raise ClusterError(f"{files.name} was not started within {STOP_S:g} s")
         # If `up` was already starting the server, the request is left, and would undo a later kill.
         start_request(files).unlink(missing_ok=True)
@@ -496,6 +530,11 @@ class LocalCluster:
         async with open_session(self.token) as session:
             found = await asyncio.gather(*map(ask, self.servers))
         problems = [line for _, line in found if line]
+        if self._suspended_keeper_pid():
+            problems.append(
+                f"`{self.wording.up}` is suspended, so no fault ends in time and no "
+                "simulated node runs: type `bg` or `fg` in its terminal"
+            )
         return [one for one, _ in found], [*map(self.describe, faults), *problems]
 
     def _stop(self, pid: int) -> None:

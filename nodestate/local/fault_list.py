@@ -45,7 +45,7 @@ class FaultList:
         try:
             clock = SystemClock()
             end_s = clock.monotonic_s() + wait_s_max
-            while not _try_to_lock(directory):
+            while not try_to_lock(directory):
                 if clock.monotonic_s() >= end_s:
                     raise ClusterError(
                         "another command, such as `wipe`, is changing the faults: "
@@ -78,7 +78,7 @@ class FaultList:
             path.unlink(missing_ok=True)
 
 
-def _try_to_lock(descriptor: int) -> bool:
+def try_to_lock(descriptor: int) -> bool:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

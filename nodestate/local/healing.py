@@ -90,7 +90,7 @@ def resume(cluster: LocalCluster, server: str) -> None:
     if all(one.server != name for one in paused):
         _mend_nothing(cluster, server, f"{name} is not paused", paused)
         return
-    with cluster.injected.locked():
+    with cluster.changing_faults():
         _end(
             cluster, lambda one: (one.kind, one.server) == (PAUSE, name), cluster.pids()
         )
@@ -118,7 +118,7 @@ def restart(cluster: LocalCluster, server: str) -> None:
     """
     files = cluster.find_broken(server)
     cluster.require_keeper()
-    with cluster.injected.locked():
+    with cluster.changing_faults():
         # Forget a kill and a pause, or the end of their time would end a later fault.
         kept = [
             one
@@ -161,7 +161,7 @@ def heal(cluster: LocalCluster, server: str = "") -> None:
     if server and _has_nothing_to_heal(cluster, names[0]):
         _mend_nothing(cluster, server, f"{names[0]} has no fault", cluster.faults())
         return
-    with cluster.injected.locked():
+    with cluster.changing_faults():
         pids = cluster.pids()
         if not pids.keys() >= set(names):
             cluster.require_keeper()

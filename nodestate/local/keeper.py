@@ -98,6 +98,8 @@ class Keeper:
             for files in cluster.servers
         ]
         self._alarms: dict[ServerProcess, LogAlarms] = {}
+        self._fault_ends_s: dict[str, float] = {}
+        """For each server that has had a fault, the latest end that was set with `-for`, or 0."""
         self._is_stopping = False
 
     def run(self, *, fresh: bool = False) -> None:
@@ -110,8 +112,16 @@ class Keeper:
 
     async def _run(self) -> None:
         keeping = asyncio.create_task(self._keep())
-        # Cancel only once: a second cancellation would interrupt the guests while they stop.
-        call_at_end(lambda: self._is_stopping or keeping.cancel())
+        # A task of its own: faults may come before `ready`, and watching can hang on a server.
+        obeying = asyncio.create_task(self._obey_commands())
+
+        def stop(*_: object) -> None:
+            # Cancel only once: a second cancellation would interrupt the guests while they stop.
+            if not self._is_stopping:
+                keeping.cancel()
+
+        call_at_end(stop)
+        obeying.add_done_callback(stop)
         try:
             with suppress(asyncio.CancelledError):
                 await keeping
@@ -121,10 +131,10 @@ class Keeper:
             self._tell_alarms()
             for alarms in self._alarms.values():
                 alarms.close()
+        await obeying
 
     async def _keep(self) -> None:
         """Start everything, and watch it until cancelled."""
-        servers = self.cluster.servers
         async with (
             open_session(self.cluster.token) as session,
             AsyncExitStack() as guests,
@@ -133,17 +143,7 @@ class Keeper:
                 files = process.files
                 self._say(f"starting {files.name}, log {shown(files.log_path)}")
                 self._start_and_follow(process)
-            try:
-                leader = await wait_for_leader(
-                    session,
-                    servers,
-                    within_s=SERVING_S,
-                    check=self._check_alive,
-                    pids=lambda: [one.pid for one in self._processes],
-                    advise=self._say,
-                )
-            except TimeoutError as error:
-                raise ClusterError(str(error)) from error
+            leader = await self._wait_until_serving(session)
             try:
                 if self.cluster.token:
                     await bootstrap(self.cluster)
@@ -152,14 +152,26 @@ class Keeper:
                     for guest in self._guests
                 ]
                 self._say(_greeting(self.cluster, leader, welcomes))
-                async with asyncio.TaskGroup() as group:
-                    # Two tasks, because watching can hang on a server that does not answer.
-                    group.create_task(self._end_faults_in_time())
-                    group.create_task(
-                        self._watch(session, Reporter(self.cluster, leader))
-                    )
+                await self._watch(session, Reporter(self.cluster, leader))
             finally:
                 self._begin_to_stop()
+
+    async def _wait_until_serving(self, session: aiohttp.ClientSession) -> ServerFiles:
+        """Return the first leader. The servers get `SERVING_S` after the last timed fault."""
+        while True:
+            began_s = SystemClock().monotonic_s()
+            try:
+                return await wait_for_leader(
+                    session,
+                    self.cluster.servers,
+                    within_s=SERVING_S,
+                    check=self._check_alive,
+                    pids=lambda: [one.pid for one in self._processes],
+                    advise=self._say,
+                )
+            except TimeoutError as error:
+                if all(end_s <= began_s for end_s in self._fault_ends_s.values()):
+                    raise self.cluster.refusal(str(error)) from error
 
     def _start_and_follow(self, process: ServerProcess) -> None:
         """Start a server, and follow its log for alarms.
@@ -210,36 +222,49 @@ class Keeper:
                 process.kill()
 
     def _check_alive(self) -> None:
+        """Raise `ClusterError` if a server has ended, unless a command may have stopped it."""
+        self._note_faults()
         for process in self._processes:
-            if not process.is_running:
+            if self._is_down(process) and process.files.name not in self._fault_ends_s:
                 raise ClusterError(describe_exit(process))
 
-    async def _end_faults_in_time(self) -> None:
-        clock = SystemClock()
-        while True:
-            pids = {x.files.name: x.pid for x in self._processes if x.is_running}
-            end_overdue(self.cluster, pids, clock.monotonic_s())
-            await clock.sleep(POLL_S)
+    def _is_down(self, process: ServerProcess) -> bool:
+        return not (process.is_running or start_request(process.files).exists())
 
-    async def _watch(self, session: aiohttp.ClientSession, reporter: Reporter) -> None:
-        """Start servers when other terminals ask for it, and report what happens to the servers."""
-        running = set(self._processes)
-        while True:
-            self._tell_alarms()
+    def _note_faults(self) -> None:
+        for fault in self.cluster.injected.read():
+            end_s = self._fault_ends_s.get(fault.server, 0.0)
+            self._fault_ends_s[fault.server] = max(end_s, fault.ends_at_s or 0.0)
+
+    def _pids(self) -> dict[str, int]:
+        return {one.files.name: one.pid for one in self._processes if one.is_running}
+
+    async def _obey_commands(self) -> None:
+        """End faults in time, and start servers when other terminals ask for it."""
+        clock = SystemClock()
+        while not self._is_stopping:
+            self._note_faults()
+            end_overdue(self.cluster, self._pids(), clock.monotonic_s())
             for process in self._processes:
                 files = process.files
-                if process.is_running:
-                    continue
-                if start_request(files).exists() and is_port_free(files.http):
+                is_wanted = not process.is_running and start_request(files).exists()
+                if is_wanted and is_port_free(files.http):
                     self._say(f"starting {files.name} again")
                     self._start_and_follow(process)
                     # Only now: a command takes a server with neither for one that has exited.
                     start_request(files).unlink(missing_ok=True)
-                    running.add(process)
-                elif process in running:
-                    running.remove(process)
+            await clock.sleep(POLL_S)
+
+    async def _watch(self, session: aiohttp.ClientSession, reporter: Reporter) -> None:
+        """Report what happens to the servers."""
+        told_pids: dict[ServerProcess, int] = {}
+        while True:
+            self._tell_alarms()
+            for process in filter(self._is_down, self._processes):
+                if told_pids.get(process) != process.pid:
+                    told_pids[process] = process.pid
                     self._tell_exit(process)
-            await reporter.look(session, {one.files.name: one.pid for one in running})
+            await reporter.look(session, self._pids())
 
     def _tell_exit(self, process: ServerProcess) -> None:
         """Say why a server has ended and how to start it, unless it will start by itself."""

@@ -159,7 +159,7 @@ def set_silence(
     try:
         put_json(request, _Request(node, expression, is_silencing))
         wait_until(
-            lambda: answer_path.exists() or not cluster.keeper_pid(), ANSWER_S_MAX
+            lambda: answer_path.exists() or not cluster.wake_keeper(), ANSWER_S_MAX
         )
         answer = msgspec.json.decode(answer_path.read_bytes(), type=_Answer)
     except FileNotFoundError:

@@ -8,13 +8,14 @@ import itertools
 import random  # noqa: TID251  always seeded
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from nodestate.clock import SystemClock
 from nodestate.local.breaking import inject
 from nodestate.local.cluster import LocalCluster
-from nodestate.local.ending import interrupted_at_end
+from nodestate.local.ending import ClusterError, interrupted_at_end
+from nodestate.local.fault_list import try_to_lock
 from nodestate.local.faults import (
     FOLLOWER,
     KINDS,
@@ -100,13 +101,8 @@ def run_storm(
     `say` gets the commands, and comments in the syntax of a shell. Raises `ClusterError` unless all
     servers agree in the end.
     """
-    if cluster.faults():
-        heal_command = cluster.wording.command("heal")
-        raise cluster.refusal(
-            f"a storm needs a cluster without faults: run `{heal_command}`"
-        )
-    say(f"# a storm of {duration_text(for_s)}, with -seed {seed}")
-    with interrupted_at_end():
+    with _alone_on(cluster), interrupted_at_end():
+        say(f"# a storm of {duration_text(for_s)}, with -seed {seed}")
         try:
             with suppress(KeyboardInterrupt):
                 _play(cluster, seed, for_s, say)
@@ -118,6 +114,21 @@ def run_storm(
         f"# all servers agree: {agreed.leader} leads, and each has applied the log "
         f"up to entry {agreed.applied_index}"
     )
+
+
+@contextmanager
+def _alone_on(cluster: LocalCluster) -> Iterator[None]:
+    """Refuse a cluster with faults or with another storm: each `heal` would end the other's faults."""
+    # Lock a file that is there already, so that nothing is left to remove.
+    with cluster.servers[0].config_path.open("rb") as lock:
+        if not try_to_lock(lock.fileno()):
+            raise ClusterError("another storm is running on this cluster")
+        if cluster.faults():
+            heal_command = cluster.wording.command("heal")
+            raise cluster.refusal(
+                f"a storm needs a cluster without faults: run `{heal_command}`"
+            )
+        yield
 
 
 def _play(

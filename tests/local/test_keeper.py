@@ -2,9 +2,12 @@
 
 import pytest
 
-from nodestate.local.cluster import LocalCluster
+from nodestate.local import keeper
+from nodestate.local.cluster import LocalCluster, write_configs
 from nodestate.local.ending import ClusterError
+from nodestate.local.faults import ServerFault
 from nodestate.local.processes import program_off_path
+from tests.fakes import FakeClock
 
 
 def test_a_symlink_on_path_counts_as_nodestate_being_on_path(tmp_path, monkeypatch):
@@ -39,3 +42,27 @@ def test_an_unusable_settings_file_is_named_with_its_fault(tmp_path, text, said)
         LocalCluster([path], tmp_path, print)
 
     assert str(raised.value) == f"cannot read the servers' settings: {path}: {said}"
+
+
+@pytest.mark.parametrize(("left_s", "wait_count"), [(None, 1), (3600.0, 3)])
+async def test_the_time_limit_of_the_start_waits_for_a_timed_fault(
+    tmp_path, monkeypatch, left_s, wait_count
+):
+    configs = write_configs(tmp_path, 1, 4646, has_rpc=False)
+    cluster, clock, waits = LocalCluster(configs, tmp_path, print), FakeClock(), []
+    end_s = left_s and clock.monotonic_s() + left_s
+    cluster.faults_path.parent.mkdir()
+    cluster.injected.put([ServerFault("kill", "server1", ends_at_s=end_s)])
+
+    async def time_out(*_, check, **__):
+        waits.append(check())
+        clock.pause(2000)
+        raise TimeoutError("not ready")
+
+    monkeypatch.setattr(keeper, "SystemClock", lambda: clock)
+    monkeypatch.setattr(keeper, "wait_for_leader", time_out)
+
+    with pytest.raises(ClusterError, match="not ready; server1 is down"):
+        await keeper.Keeper(cluster, [])._wait_until_serving(None)
+
+    assert len(waits) == wait_count

@@ -58,11 +58,13 @@ def test_no_blow_is_hidden_from_all_clients(count):
 
 
 @pytest.fixture
-def stage(monkeypatch):
+def stage(monkeypatch, tmp_path):
     """A storm's surroundings: `done` has what it did and when, and `said` what it printed."""
     seen = SimpleNamespace(
         now_s=0, done=[], said=[], faults=[], writes_from_s=0, term=1
     )
+
+    (config_path := tmp_path / "server1.toml").touch()
 
     def sleep(seconds):
         seen.now_s += seconds
@@ -78,7 +80,7 @@ def stage(monkeypatch):
     def play(*drawn):
         monkeypatch.setattr(storm, "draw_blows", lambda *_: iter(drawn))
         cluster = SimpleNamespace(
-            servers="abc",
+            servers=[SimpleNamespace(config_path=config_path)] * 3,
             wording=INSTALLED,
             faults=lambda: seen.faults,
             refusal=ClusterError,
@@ -153,6 +155,21 @@ def test_a_storm_heals_at_ctrl_c_and_after_an_error(stage, monkeypatch, error):
 
     assert stage.done == [(0, "heal")] * 2
     assert ("all servers agree" in stage.said[-1]) == (error is KeyboardInterrupt)
+
+
+def test_a_second_storm_is_refused_until_the_first_has_ended(stage, monkeypatch):
+    def start_another(_):
+        monkeypatch.setattr(storm.time, "sleep", lambda _: None)
+        before = [*stage.done], [*stage.said]
+        with pytest.raises(ClusterError, match="another storm"):
+            stage.play(KILL)
+        assert (stage.done, stage.said) == before
+
+    monkeypatch.setattr(storm.time, "sleep", start_another)
+    stage.play(KILL)
+
+    stage.play(KILL)
+    assert stage.said.count(KILLED) == 2
 
 
 def test_a_storm_leaves_a_cluster_with_faults_alone(stage):
