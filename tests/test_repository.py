@@ -165,6 +165,23 @@ def test_nothing_of_ours_pickles():
 
 
 @pytest.mark.slow
+def test_a_transport_is_asked_only_as_its_connection_is_made():
+    """Later it may be closed: see `nodestate/system/transports.py`."""
+    asking = re.compile(r"\b(get_extra_info|ends_of)\(|\.(peername|sockname)\b")
+    texts = (path.read_text(encoding="utf-8") for path in sources("nodestate"))
+
+    askers = {
+        function.name
+        for text in filter(asking.search, texts)
+        for function in ast.walk(ast.parse(text))
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+        and asking.search(ast.unparse(function))
+    }
+
+    assert askers == {"connection_made", "ends_of"}
+
+
+@pytest.mark.slow
 def test_no_module_patches_another_one_of_ours():
     """Virtual time must: it reaches into clients and clocks that the tested tool has made."""
     imports = re.compile(

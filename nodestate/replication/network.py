@@ -22,8 +22,9 @@ from nodestate.errors import (
     listening_reason,
 )
 from nodestate.ports import Connection, ConnectionHandler
-from nodestate.system.portable import end_when_silent
+from nodestate.system.portable import end_when_silent, set_option
 from nodestate.system.resolving import NameResolver
+from nodestate.system.transports import ends_of
 from nodestate.tls.contexts import PeerTls
 
 # Refused connections
@@ -159,6 +160,7 @@ BACKLOG_MAX: Final = 128
 TLS_HANDSHAKE_S_MAX: Final = 3.0
 TLS_HANDSHAKES_MAX: Final = 64
 """The limit on incoming handshakes in progress, from all addresses together."""
+_UNKNOWN_HOST: Final = "unknown"
 
 
 class SystemNetwork:
@@ -232,10 +234,9 @@ class SystemNetwork:
                 found, happy_eyeballs_delay=NEXT_ADDRESS_S
             )
             if self._tls is None:
-                transport, _ = await loop.create_connection(
-                    lambda: _Protocol(handler), sock=connected
-                )
-                return SystemConnection(transport)
+                plain = _Protocol(handler)
+                await loop.create_connection(lambda: plain, sock=connected)
+                return plain.connection
             stream = TlsStream(self._tls, is_accepting=False)
             dialled = _Dialled(stream, handler, self._complaints)
             await loop.create_connection(lambda: dialled, sock=connected)
@@ -287,11 +288,14 @@ class SystemConnection:
     """One end of a TCP connection, encrypted if it has a `stream`."""
 
     def __init__(
-        self, transport: asyncio.Transport, stream: TlsStream | None = None
+        self,
+        transport: asyncio.Transport,
+        remote_host: str,
+        stream: TlsStream | None = None,
     ) -> None:
         self._transport = transport
         self._stream = stream
-        self._remote_host = _remote_host(transport)
+        self._remote_host = remote_host
 
     def write(self, data: bytes) -> None:
         """Send what the socket takes at once, and buffer the rest; do nothing once closing."""
@@ -324,6 +328,8 @@ class SystemConnection:
 class _Protocol(asyncio.Protocol):
     """Forwards a plain connection's events to its handler."""
 
+    connection: SystemConnection
+
     def __init__(self, handler: ConnectionHandler) -> None:
         self._handler = handler
 
@@ -332,7 +338,10 @@ class _Protocol(asyncio.Protocol):
         # uvloop's transports keep the protocol without inheriting from asyncio's.
         stream = cast(asyncio.Transport, transport)
         _set_options(stream.get_extra_info("socket"))
-        self._handler.on_made(SystemConnection(stream))
+        self.connection = SystemConnection(
+            stream, ends_of(stream).remote_host or _UNKNOWN_HOST
+        )
+        self._handler.on_made(self.connection)
 
     @override
     def data_received(self, data: bytes) -> None:
@@ -347,13 +356,10 @@ class _TlsProtocol(asyncio.Protocol):
     """A TLS connection, which is given to a handler only after the handshake."""
 
     def __init__(self, stream: TlsStream) -> None:
+        self.remote_host = _UNKNOWN_HOST
         self._stream = stream
         self._transport: asyncio.Transport | None = None
         self._handler: ConnectionHandler | None = None
-
-    @property
-    def remote_host(self) -> str:
-        return "unknown" if self._transport is None else _remote_host(self._transport)
 
     def abort(self) -> None:
         if self._transport is not None:
@@ -362,6 +368,7 @@ class _TlsProtocol(asyncio.Protocol):
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        self.remote_host = ends_of(transport).remote_host or _UNKNOWN_HOST
         _set_options(self._transport.get_extra_info("socket"))
         self._transport.write(self._stream.start())
 
@@ -381,7 +388,8 @@ class _TlsProtocol(asyncio.Protocol):
             return
         transport.write(self._stream.take_outgoing())
         if self._handler is None and self._stream.peer_name:
-            self._handler = self._introduce(SystemConnection(transport, self._stream))
+            connection = SystemConnection(transport, self.remote_host, self._stream)
+            self._handler = self._introduce(connection)
         if plain and self._handler is not None:
             self._handler.on_bytes(plain)
         if self._stream.has_ended:
@@ -533,13 +541,8 @@ class _Handshakes:
         connection.abort()
 
 
-def _remote_host(transport: asyncio.Transport) -> str:
-    peer = transport.get_extra_info("peername")
-    return str(peer[0]) if peer else "unknown"
-
-
 def _set_options(connection: socket.socket) -> None:
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    set_option(connection, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     end_when_silent(
         connection,
         idle_s=KEEPALIVE_IDLE_S,

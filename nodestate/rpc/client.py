@@ -9,6 +9,7 @@ from typing import Final, Self
 from nodestate.config.settings import split_address
 from nodestate.rpc.codec import CALLS, TLS, YAMUX, Message, MessageStream
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.system.transports import write_if_open
 
 BUFFERED_BYTES_MAX: Final = 256 << 20
 
@@ -54,7 +55,7 @@ class RpcClient:
                 ssl=tls,
                 server_hostname=None if tls is None else f"server.{region}.nomad",
             )
-        transport.write(YAMUX)
+        write_if_open(transport, YAMUX)
         return cls(connection)
 
     async def call(self, method: str, body: object, list_key: str = "") -> Message:

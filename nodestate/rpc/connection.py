@@ -8,6 +8,7 @@ from typing import Final, cast, override
 
 from nodestate.errors import FrameError, TooBusyError
 from nodestate.rpc import yamux
+from nodestate.system.transports import Ends, ends_of
 
 KEEP_ALIVE_S: Final = 40.0
 """A connection is pinged after this much silence, and closed after twice as much.
@@ -58,6 +59,7 @@ class Connection(asyncio.Protocol):
     """
 
     transport: asyncio.Transport
+    ends: Ends
 
     def __init__(
         self,
@@ -103,6 +105,7 @@ class Connection(asyncio.Protocol):
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        self.ends = ends_of(transport)
         self._keep_alive()
 
     def _keep_alive(self) -> None:

@@ -269,6 +269,12 @@ def readable_file(content: bytes) -> Iterator[str]:
             yield named.name
 
 
+def set_option(connection: socket.socket, level: int, option: int, value: int) -> None:
+    """Set an option of a connection, unless it was reset: macOS refuses every option then."""
+    with suppress(OSError):
+        connection.setsockopt(level, option, value)
+
+
 def end_when_silent(
     connection: socket.socket,
     *,
@@ -279,7 +285,7 @@ def end_when_silent(
 ) -> None:
     """Enable TCP keep-alive and a timeout for unacknowledged data."""
     tcp = socket.IPPROTO_TCP
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    set_option(connection, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
         ("TCP_KEEPIDLE", idle_s),
         ("TCP_KEEPALIVE", idle_s),  # the name that macOS has for it
@@ -288,7 +294,7 @@ def end_when_silent(
         ("TCP_USER_TIMEOUT", unacked_ms_max),
     ):
         if hasattr(socket, name):
-            connection.setsockopt(tcp, getattr(socket, name), value)
+            set_option(connection, tcp, getattr(socket, name), value)
 
 
 def allow_open_files(wanted: int = sys.maxsize) -> int:
@@ -326,5 +332,4 @@ def started_pool(thread_count: int, name: str) -> futures.ThreadPoolExecutor:
 def acknowledge_now(connection: socket.socket) -> None:
     """Send TCP's delayed acknowledgement now; this has an effect only on Linux."""
     if option := getattr(socket, "TCP_QUICKACK", None):
-        with suppress(OSError):  # the connection has ended
-            connection.setsockopt(socket.IPPROTO_TCP, option, 1)
+        set_option(connection, socket.IPPROTO_TCP, option, 1)

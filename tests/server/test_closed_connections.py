@@ -8,24 +8,18 @@ import asyncio
 import gc
 import json
 import socket
-import ssl
-import struct
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 
 import pytest
 import uvloop
 
-from nodestate.config.settings import peer_dns_name
-from nodestate.config.sources import dev_config
-from nodestate.local.processes import take_free_ports
 from nodestate.rpc import yamux
 from nodestate.rpc.codec import CALLS, TLS, YAMUX, encode
 from nodestate.server.api.overload import gates
-from nodestate.server.server import serve
-from nodestate.system.logs import LogFeed
-from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.build import NODE_ID, SECRET_ID, node_body
+from tests.hang_ups import hang_up_on
+from tests.server.in_process import serving, tls_on_all_ports
 from tests.waiting import DEADLINE_S, soon
 
 pytestmark = pytest.mark.slow
@@ -114,45 +108,17 @@ def visit(config, tls, port, sent, awaited, *, resets):
             piece = client.recv(1 << 16)
             assert piece, received
             received += piece
-        linger = struct.pack("ii", resets, 0)
-        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
-
-
-def tls_on_all_ports(directory):
-    """Return a server's settings, and its clients' context."""
-    authority = make_authority()
-    ca = write_authority(directory, authority)
-    names = ("localhost", "server.global.nomad", peer_dns_name("dev", "global"))
-    cert, key = write_pair(directory, "dev", server_pair(authority, dns_names=names))
-    settings = {"rpc_tls_ca": ca, "peer_tls_ca": ca}
-    for port in ("http", "rpc", "peer"):
-        settings |= {f"{port}_tls_cert": cert, f"{port}_tls_key": key}
-    context = ssl.create_default_context(cafile=ca)
-    context.load_cert_chain(cert, key)
-    return settings, context
+        hang_up_on(client, is_reset=resets)
 
 
 @asynccontextmanager
 async def server_without_collector(directory, settings):
-    http, rpc, peer = take_free_ports(3)
-    settings |= {"rpc": f"127.0.0.1:{rpc}", "peer": f"127.0.0.1:{peer}"}
-    settings["formation_wait_s"] = 0.0
-    config = dev_config(
-        http, str(directory / "data"), environment={}, overrides=settings
-    )
-    stop = asyncio.Event()
-    addresses = []
-    serving = asyncio.create_task(serve(config, stop, addresses.append, logs=LogFeed()))
-    try:
-        await soon(lambda: addresses)
-        # That task collects once, and then hides all older objects from the collector.
-        await soon(lambda: all(x.get_name() != "freeze" for x in asyncio.all_tasks()))
+    async with serving(directory, settings) as config:
         gc.disable()
-        yield config
-    finally:
-        gc.enable()
-        stop.set()
-        await serving
+        try:
+            yield config
+        finally:
+            gc.enable()
 
 
 def count_protocols():

@@ -354,11 +354,7 @@ class HttpCall(Caller):
         return self.has_agent_certificate()
 
     def certificate_holder(self) -> Holder:
-        transport = self.request.transport
-        certificate = (
-            None if transport is None else transport.get_extra_info("peercert")
-        )
-        return holder_of(certificate, self.backend.config.region)
+        return holder_of(self.connection().ends.certificate, self.backend.config.region)
 
     @override
     def address(self) -> str:

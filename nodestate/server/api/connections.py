@@ -28,12 +28,12 @@ from nodestate.server.api.overload.gates import WAITED_TOO_LONG
 from nodestate.server.api.problems import HEADERS_MAX
 from nodestate.server.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
 from nodestate.server.calls.sockets import (
-    address_of,
     counted_address,
     is_for_client,
     most_with_clients,
 )
-from nodestate.system.portable import acknowledge_now
+from nodestate.system.portable import acknowledge_now, set_option
+from nodestate.system.transports import Ends, ends_of, write_if_open
 
 JudgeMalformed = Callable[[BaseException | None], tuple[Reply, int]]
 """Returns the reply to a request that the parser refused, and the time in Unix seconds."""
@@ -168,7 +168,7 @@ class Connection(RequestHandler):
     until its requests are answered, or are older than `absence.YOUNG_S`.
 
     - `on_lost` is called once the connection has ended.
-    - `address` is the key of per-address limits.
+    - `ends` outlasts the connection, and `address` is the key of per-address limits.
     - `task` runs the connection's requests, and `body` is the body of the latest request. The first
       request sets both.
     - `is_long_wait` is true from `begin_long_wait` until the next request.
@@ -188,6 +188,7 @@ class Connection(RequestHandler):
         "_write_timer",
         "address",
         "body",
+        "ends",
         "is_answering",
         "is_long_wait",
         "next_request_s",
@@ -196,6 +197,7 @@ class Connection(RequestHandler):
         "task",
         "unsent",
     )
+    ends: Ends
 
     def __init__(
         self, server: ConnectionServer, connected_s: float, **settings: Any
@@ -221,16 +223,20 @@ class Connection(RequestHandler):
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Accept the connection, unless it is over a limit."""
-        self.address = address_of(transport)
+        """Accept the connection, unless it is over a limit or was reset."""
+        self.ends = ends_of(transport)
+        self.address = counted_address(self.ends.remote_host)
         accepted = transport.get_extra_info("socket")
+        set_option(accepted, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if transport.get_extra_info("sslcontext"):
             # No session ticket acknowledges the handshake's last message, so a client without
             # TCP_NODELAY would hold its request back for 40 ms.
             acknowledge_now(accepted)
         refusal = self._server.refusal_of(self.address, accepted.fileno())
         if refusal is not None:
-            # Refuse before aiohttp registers the connection, so nothing needs cleaning up.
+            # Refuse before aiohttp registers the connection. Only its parser needs cleaning up,
+            # which refers back to this object.
+            self._parser = None
             cast(asyncio.Transport, transport).set_protocol(refusal)
             refusal.connection_made(transport)
             return
@@ -332,8 +338,8 @@ class Connection(RequestHandler):
     def _refuse(self, answer: bytes) -> None:
         """Write a refusal of incomplete headers, and close the connection."""
         self._end_head()
-        if self.transport is not None and not self.transport.is_closing():
-            self.transport.write(answer)
+        if self.transport is not None:
+            write_if_open(self.transport, answer)
         self.force_close()
 
     @override
@@ -485,7 +491,7 @@ class _Refusal(asyncio.Protocol):
 
 
 class _Abort(asyncio.Protocol):
-    """Aborts a connection at once, because file descriptors are running out."""
+    """Aborts a connection at once, because it was reset or file descriptors are running out."""
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -518,6 +524,7 @@ class ConnectionServer(web.Server):
             "max_line_size": config.header_bytes_max,
             "max_field_size": config.header_bytes_max,
             "max_headers": HEADERS_MAX,
+            "tcp_keepalive": False,  # aiohttp would raise where `set_option` does not
         }
         super().__init__(handler, request_factory=_Request, **settings)
         self._settings = settings
@@ -574,7 +581,9 @@ class ConnectionServer(web.Server):
         that was just accepted. In a flood, newcomers refill the queue while a connection is being
         set up, so every connection would otherwise be refused after its wait.
         """
-        if not is_for_client(descriptor):
+        # A connection without an address was reset. Its request can still be read, but no limit or
+        # audit line could name the client.
+        if not (address and is_for_client(descriptor)):
             return _Abort()
         count, own_count = self.connection_count, self._counts[address]
         if is_newcomer:

@@ -123,5 +123,4 @@ def _shown_id(call: HttpCall, route: str, reply: Reply) -> str:
 def source_of(request: web.BaseRequest) -> str:
     """Return the client's IP address."""
     protocol = request.protocol
-    name = protocol.peername if isinstance(protocol, Connection) else None
-    return str(name[0]) if isinstance(name, tuple) else ""
+    return protocol.ends.remote_host if isinstance(protocol, Connection) else ""

@@ -18,6 +18,7 @@ from aiohttp import HttpVersion10, web
 from aiohttp.hdrs import ACCEPT_ENCODING, EXPECT
 
 from nodestate.errors import drop_tracebacks
+from nodestate.system.transports import write_if_open
 
 WRITE_SLICE_BYTES: Final = 256 << 10
 """Large bodies are written in slices of this size, so a slow reader holds no whole copy."""
@@ -379,10 +380,10 @@ async def _send_endless(
         write = _write_chunk if is_chunked else _write_plain
         async for piece in reply.pieces:
             if not await _write_piece(request, piece, write):
-                write(transport, reply.last_words())
+                write(_open_transport(request), reply.last_words())
                 break
         if is_chunked:
-            transport.write(_LAST_CHUNK)
+            write_if_open(transport, _LAST_CHUNK)
     finally:
         await reply.pieces.aclose()
         reply.release()

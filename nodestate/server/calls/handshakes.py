@@ -19,9 +19,10 @@ the cases that remain.
 import asyncio
 import socket
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final
+
+from nodestate.system.portable import set_option
 
 HANDSHAKES_PER_ITERATION_MAX: Final = 4
 """How many ClientHellos a listener may answer in one iteration of the event loop."""
@@ -99,5 +100,4 @@ def _record_bytes(start: bytes) -> int:
 
 def _wake_at(accepted: socket.socket, byte_count: int) -> None:
     """Make the socket count as readable only once it has `byte_count` bytes, or has ended."""
-    with suppress(OSError):  # the connection may have been reset
-        accepted.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, byte_count)
+    set_option(accepted, socket.SOL_SOCKET, socket.SO_RCVLOWAT, byte_count)

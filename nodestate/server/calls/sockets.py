@@ -1,6 +1,5 @@
 """Shared by the listeners: the file descriptor budget, and the keys of per-address limits."""
 
-import asyncio
 import os
 import resource
 from ipaddress import IPv6Address
@@ -43,12 +42,6 @@ def has_room_for_client(spare: int = 0) -> bool:
 
 NETWORK_GROUPS: Final = 4
 """How many leading 16-bit groups of an IPv6 address identify one customer's network, a /64."""
-
-
-def address_of(transport: asyncio.BaseTransport) -> str:
-    """Return the key under which per-address limits count a connection's remote address."""
-    name = transport.get_extra_info("peername")
-    return counted_address(name[0] if isinstance(name, tuple) else "")
 
 
 def counted_address(host: str) -> str:

@@ -23,7 +23,7 @@ def is_of_agent(backend: Backend, connection: Connection, key: NodeKey) -> bool:
     passes if the node already claimed to run Nomad's agent then (`had_revision`).
     """
     config = backend.config
-    holder = holder_of(connection.transport.get_extra_info("peercert"), config.region)
+    holder = holder_of(connection.ends.certificate, config.region)
     if holder is Holder.AGENT or not backend.has_acls:
         return True
     is_nameless = holder is Holder.UNNAMED or not config.rpc_tls_cert

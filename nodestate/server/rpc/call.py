@@ -80,11 +80,6 @@ class RpcCall(Caller):
     def connection(self) -> Connection:
         return self._stream.connection
 
-    def host(self, end: str) -> str:
-        """Return the IP address of the connection's `peername` or `sockname`."""
-        name = self.connection.transport.get_extra_info(end)
-        return str(name[0]) if name else ""
-
     async def authenticate(self, likely_id: object = None) -> list[NodeKey]:
         """Return the keys of the nodes whose secret the call has, or raise `PermissionDeniedError`.
 
@@ -186,8 +181,7 @@ class RpcCall(Caller):
         return self._holder() is Holder.AGENT
 
     def _holder(self) -> Holder:
-        certificate = self.connection.transport.get_extra_info("peercert")
-        return holder_of(certificate, self.backend.config.region)
+        return holder_of(self.connection.ends.certificate, self.backend.config.region)
 
     @override
     def joins_as_agent(self) -> bool:
@@ -199,7 +193,7 @@ class RpcCall(Caller):
 
     @override
     def address(self) -> str:
-        return counted_address(self.host("peername"))
+        return counted_address(self.connection.ends.remote_host)
 
     @override
     def is_gone(self) -> bool:

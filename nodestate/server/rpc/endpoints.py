@@ -273,7 +273,7 @@ async def update_status(call: RpcCall) -> Message:
 
 def _node_reply(call: RpcCall, written: NodeWritten) -> Message:
     backend, config = call.backend, call.backend.config
-    addresses = call.router.addresses(call.host("sockname"))
+    addresses = call.router.addresses(call.connection.ends.local_host)
     # With a TTL of 0 an agent sends heartbeats without a pause.
     ttl_ns = written.heartbeat_ttl or int(config.heartbeat_ttl_s_min * NANOSECONDS)
     return {

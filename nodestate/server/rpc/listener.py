@@ -20,6 +20,7 @@ from nodestate.server.calls.handshakes import (
 )
 from nodestate.server.calls.sockets import counted_address, is_for_client
 from nodestate.server.rpc.server import RpcServer, refuse_streaming
+from nodestate.system.portable import set_option
 from nodestate.tls.contexts import certificate_expires_at_s, rpc_context
 
 BACKLOG_MAX: Final = 4096
@@ -49,6 +50,13 @@ class _AcceptedConnection(Connection):
         super().__init__(on_stream, budget)
         self._opening = opening
         self._is_yamux = False
+
+    @override
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        if not self.ends.remote_host:
+            # It was reset. Its calls can still be read, but no limit or audit line could name them.
+            self.abort()
 
     @override
     def data_received(self, data: bytes) -> None:
@@ -166,11 +174,16 @@ class RpcListener:
         with listening:
             while True:
                 try:
-                    bare, (host, *_) = await loop.sock_accept(listening)
+                    bare, peer = await loop.sock_accept(listening)
                 except OSError:  # out of descriptors, or the client has gone already
                     await asyncio.sleep(ACCEPT_RETRY_S)
                     continue
-                self._spawner.spawn(self._serve(bare, host), name="rpc connection")
+                if peer:
+                    self._spawner.spawn(
+                        self._serve(bare, peer[0]), name="rpc connection"
+                    )
+                else:  # macOS gives no address for a connection that was reset in the backlog
+                    bare.close()
                 await asyncio.sleep(0)
 
     async def _serve(self, bare: socket.socket, host: str) -> None:
@@ -212,7 +225,7 @@ class RpcListener:
                 raise FrameError(
                     "too many connections (rpc_connections_per_address_max)"
                 )
-            bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            set_option(bare, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             # Read from the bare socket: a transport would also consume the TLS ClientHello.
             first = await loop.sock_recv(bare, 1)
             if not first:

@@ -245,7 +245,7 @@ def _audit_entry(call: RpcCall, method: str, status: int, index: int) -> Entry:
     node_id = call.id_text if call.is_proven or is_written else ""
     return Entry(
         who=AGENT_PREFIX + node_id if call.is_proven else caller_of(call),
-        source=call.host("peername"),
+        source=call.connection.ends.remote_host,
         method="RPC",
         route=method,
         id=node_id,

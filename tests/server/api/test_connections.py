@@ -9,7 +9,7 @@ import pytest
 
 from nodestate.server.api import connections, request as api_request
 from nodestate.server.api.connections import Connection
-from nodestate.server.calls.sockets import address_of
+from nodestate.server.calls.sockets import counted_address
 from tests.build import node_body
 from tests.fakes import settle
 from tests.server.api.conftest import (
@@ -576,24 +576,18 @@ async def test_a_connection_over_the_per_address_limit_gets_429(make_api):
 
 
 @pytest.mark.parametrize(
-    ("name", "address"),
+    ("host", "address"),
     [
-        (("10.0.0.1", 80), "10.0.0.1"),
-        (("::1", 80, 0, 0), "0000:0000:0000:0000"),
-        (("2001:db8:1:2:3::4", 80, 0, 0), "2001:0db8:0001:0002"),
-        (("fe80::1%eth0", 80, 0, 2), "fe80:0000:0000:0000"),
-        (("::ffff:10.0.0.1", 80, 0, 0), "10.0.0.1"),
-        (None, ""),
-        ("/a/socket", ""),
+        ("10.0.0.1", "10.0.0.1"),
+        ("::1", "0000:0000:0000:0000"),
+        ("2001:db8:1:2:3::4", "2001:0db8:0001:0002"),
+        ("fe80::1%eth0", "fe80:0000:0000:0000"),
+        ("::ffff:10.0.0.1", "10.0.0.1"),
+        ("", ""),
     ],
 )
-def test_address_of_maps_a_peer_name_to_the_counted_address(name, address):
-    class Transport(asyncio.BaseTransport):
-        def get_extra_info(self, what, default=None):
-            assert what == "peername"
-            return name
-
-    assert address_of(Transport()) == address
+def test_a_host_is_counted_by_its_address_or_its_ipv6_network(host, address):
+    assert counted_address(host) == address
 
 
 SMUGGLED = b"GET /v1/regions HTTP/1.1\r\nHost: localhost\r\n\r\n"

@@ -30,6 +30,7 @@ class Agent:
         self.connection = Connection(Stream.close, MemoryBudget(1 << 20))
         self.connection.connection_made(
             SimpleNamespace(
+                get_extra_info={}.get,
                 write=self.session.feed,
                 is_closing=bool,
                 get_write_buffer_size=int,

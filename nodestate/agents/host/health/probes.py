@@ -27,6 +27,7 @@ from nodestate.agents.host.threads import Threads
 from nodestate.client_tls import shared_context
 from nodestate.model.text import host_and_port
 from nodestate.system.resolving import NameResolver
+from nodestate.system.transports import write_if_open
 
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"
@@ -158,7 +159,7 @@ async def _follow(probe: Probe, url: str, end_s: float) -> _Answer:
         )
         answer = _Answer(probe, reader, writer, end_s)
         try:
-            writer.write(request)
+            write_if_open(writer.transport, request)
             await answer.read_head()
         except BaseException:
             answer.close()

@@ -23,6 +23,7 @@ from nodestate.languages.query.filters import compile_filter
 from nodestate.model.node import Record
 from nodestate.model.service import CRITICAL, PASSING, STOPPING, WARNING, selected
 from nodestate.model.text import parse_bool, parse_duration_ns
+from nodestate.system.transports import ends_of
 from nodestate.wire.services import NAMES_MAX, FoundInstance
 
 CONNECTIONS_MAX: Final = 1_024
@@ -221,6 +222,7 @@ class ConsulApi(web.Server):
             self._answer,
             handler_cancellation=True,
             keepalive_timeout=IDLE_S_MAX,
+            tcp_keepalive=False,  # on macOS, aiohttp would raise at a reset
             auto_decompress=False,
             access_log=None,
             logger=_http_log,
@@ -255,7 +257,7 @@ class ConsulApi(web.Server):
         self, handler: web.RequestHandler, transport: asyncio.Transport
     ) -> None:
         super().connection_made(handler, transport)
-        host, *_ = transport.get_extra_info("peername") or ("",)
+        host = ends_of(transport).remote_host
         if len(self.connections) > CONNECTIONS_MAX or not self._askers.allows(host):
             transport.abort()
 

@@ -26,6 +26,7 @@ from nodestate.agents.host.threads import WRITERS
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import ConfigError, UnreachableError, system_reason
 from nodestate.model.text import host_and_port
+from nodestate.system.transports import write_if_open
 from nodestate.wire.services import FoundInstance
 
 QUERY_BYTES_MAX: Final = 1024
@@ -172,15 +173,17 @@ class NameServer:
 
     def _accept(self, tcp: socket.socket) -> None:
         with suppress(OSError):
-            connection, (host, port, *_) = tcp.accept()
-            if self._askers.allows(host) and len(self._tasks["tcp"]) < CONNECTIONS_MAX:
-                self._start("tcp", self._converse(connection, (host, port)))
+            connection, asker = tcp.accept()
+            has_room = len(self._tasks["tcp"]) < CONNECTIONS_MAX
+            # macOS gives no address for a connection that was reset in the backlog.
+            if asker and self._askers.allows(asker[0]) and has_room:
+                self._start("tcp", self._converse(connection, asker[:2]))
             else:
                 connection.close()
 
     async def _converse(self, tcp: socket.socket, asker: tuple[str, int]) -> None:
-        reader, writer = await asyncio.open_connection(sock=tcp)
         with suppress(OSError, EOFError), ExitStack() as ending:
+            reader, writer = await asyncio.open_connection(sock=tcp)
             ending.callback(writer.transport.abort)
             while True:
                 async with asyncio.timeout(IDLE_S_MAX):
@@ -188,8 +191,7 @@ class NameServer:
                     if not _is_query(packet):
                         return
                     answer = await self._answer(packet, asker, is_tcp=True)
-                    if not writer.is_closing():
-                        writer.write(len(answer).to_bytes(2) + answer)
+                    write_if_open(writer.transport, len(answer).to_bytes(2) + answer)
                     await writer.drain()
                 await asyncio.sleep(0)  # a full buffer must not hold up heartbeats
 

@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from nodestate.agents.host.names.askers import Askers
 from nodestate.clock import SystemClock
+from nodestate.system.transports import write_if_open
 
 PORT: Final = 53
 OF_MACHINE: Final = Path("/etc/resolv.conf")
@@ -324,7 +325,7 @@ async def _by_udp(packet: bytes, host: str) -> bytes:
 async def _by_tcp(packet: bytes, host: str) -> bytes:
     reader, writer = await asyncio.open_connection(host, PORT)
     with closing(writer):
-        writer.write(len(packet).to_bytes(2) + packet)
+        write_if_open(writer.transport, len(packet).to_bytes(2) + packet)
         return await read_packet(reader)
 
 
