@@ -591,3 +591,8 @@ def lose_leader_after(monkeypatch, count):
         return await propose(proposer, command, **options)
 
     monkeypatch.setattr(FakeProposer, "propose", propose_or_fail)
+
+
+async def no_leader(*_, **__):
+    """Stand in for a request to the leader, while there is none."""
+    raise NoLeaderError("No cluster leader")

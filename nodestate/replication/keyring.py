@@ -6,7 +6,8 @@ their peer connections.
 
 - Before each write a majority of the voters confirms that it has the key on disk, so an
   acknowledged variable is as durable as its entry. Writes that arrive together share one
-  exchange, which begins after the last of them has arrived.
+  exchange, which begins after the last of them has arrived. A server that reaches no majority
+  has the leader run the exchange.
 - Before a member gets a vote or is removed, the leader distributes every key, including the keys
   that only old snapshots need. A key that no server has does not block the change.
 - A server whose state names a key that it lacks asks its peers until it has the key.
@@ -28,6 +29,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
+import msgspec
 from structlog.stdlib import BoundLogger
 
 from nodestate.clock import Clock, give_way
@@ -43,6 +45,7 @@ from nodestate.formats.texts import key_words
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import newest_root_key
 from nodestate.interfaces import StateView
+from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.variable import Variable
 from nodestate.ports import Disk
 from nodestate.storage.encryption import KEY_BYTES, KEYRING_FILE, Cipher, ciphers_in
@@ -52,6 +55,8 @@ from nodestate.wire.variables import WITHOUT_KEY
 
 EXCHANGE_S_MAX: Final = 1.5
 """How long a peer may take to answer with its keys."""
+LEADER_EXCHANGE_S_MAX: Final = 2 * EXCHANGE_S_MAX
+"""How long the leader may take to run an exchange for another server, and to answer."""
 CHECK_S: Final = 1.0
 """How often a server reads its file, and asks its peers for keys that it lacks."""
 RETRY_S: Final = 0.1
@@ -70,6 +75,10 @@ NOT_REACHED: Final = "no answer"
 
 AskPeer = Callable[..., Awaitable[bytes]]
 """Takes a peer's id, the offered keys and `deadline_s`; returns the peer's keys."""
+AskLeader = Callable[..., Awaitable[bytes]]
+"""Takes the offered keys and `deadline_s`; returns the leader's `Keyring.exchange_for_peer`."""
+
+_LEADERS_ANSWER: Final = msgpack_decoder(tuple[set[str], dict[str, str], bytes])
 
 
 class Members(NamedTuple):
@@ -121,6 +130,7 @@ class Keyring:
         view: StateView,
         members: Callable[[], Members],
         ask_peer: AskPeer,
+        ask_leader: AskLeader,
         clock: Clock,
         logger: BoundLogger,
     ) -> None:
@@ -129,6 +139,7 @@ class Keyring:
         self._view = view
         self._members = members
         self._ask_peer = ask_peer
+        self._ask_leader = ask_leader
         self._clock = clock
         self._logger = logger
         self._ciphers: dict[str, Cipher] = {}
@@ -370,6 +381,12 @@ class Keyring:
             raise NoLeaderError(self._disk_error)
         return self.content()
 
+    async def exchange_for_peer(self, offered: bytes) -> bytes:
+        """Run an exchange in a peer's place; return its result, and all keys known after it."""
+        ciphers = ciphers_in(offered, self.ciphers()).values()
+        holders, errors = await self._shared_exchange(ciphers)
+        return MSGPACK.encode((sorted(holders), errors, self.content()))
+
     async def run(self, watch: Watch) -> None:
         """Loop for ever: fetch the state's keys, erase removed keys, and repair the file."""
         reported: list[str] = []
@@ -398,6 +415,10 @@ class Keyring:
         """
         while True:
             exchange = await self._shared_exchange(offered)
+            if not exchange.is_majority_of(self._members().voters):
+                exchange = (
+                    await self._leaders_exchange(offered, give_up_at_s) or exchange
+                )
             voters = self._members().voters
             if exchange.is_majority_of(voters):
                 return
@@ -407,6 +428,31 @@ class Keyring:
             if self._clock.monotonic_s() + RETRY_S >= give_up_at_s:
                 raise NoLeaderError(NO_LEADER)
             await self._clock.sleep(RETRY_S)
+
+    async def _leaders_exchange(
+        self, offered: Collection[Cipher], give_up_at_s: float
+    ) -> _Exchange | None:
+        """Have the leader run an exchange; return `None` if it does not answer in time.
+
+        Any other write needs only a link to the leader, and so does a variable. That the key is in
+        use already proves nothing: the files may have vanished since the last write.
+        """
+        left_s = min(give_up_at_s - self._clock.monotonic_s(), LEADER_EXCHANGE_S_MAX)
+        if left_s <= 0:
+            return None
+        try:
+            answer = await self._ask_leader(_lines_of(offered), deadline_s=left_s)
+            holders, errors, theirs = _LEADERS_ANSWER.decode(answer)
+        except NodestateError, msgspec.DecodeError:
+            return None
+        self._take(theirs)
+        return _Exchange(holders, errors)
+
+    def _take(self, theirs: bytes) -> None:
+        """Store the new keys in a peer's answer, except those that the state marks as removed."""
+        wanted = self._without_removed(ciphers_in(theirs, self.ciphers()))
+        if not wanted.keys() <= self._ciphers.keys():
+            self._keep(_lines_of(wanted.values()))
 
     async def _shared_exchange(self, offered: Collection[Cipher]) -> _Exchange:
         """Run one exchange for all callers that come together with the same offer.
@@ -446,8 +492,7 @@ class Keyring:
         """Offer keys to all members, this server included, and store the keys in their answers.
 
         Returns when every member has answered or failed, or as soon as `is_enough` holds. A
-        member's failure is not raised: that member is missing from the result's `holders`. Keys
-        that the state marks as removed are not taken from the answers.
+        member's failure is not raised: that member is missing from the result's `holders`.
         """
         lines = _lines_of(offered)
         exchange = _Exchange(holders=set(), errors={})
@@ -460,9 +505,7 @@ class Keyring:
                     theirs = await self._ask_peer(
                         server_id, lines, deadline_s=EXCHANGE_S_MAX
                     )
-                    wanted = self._without_removed(ciphers_in(theirs, self.ciphers()))
-                    if not wanted.keys() <= self._ciphers.keys():
-                        self._keep(_lines_of(wanted.values()))
+                    self._take(theirs)
             except NodestateError as error:
                 if str(error).startswith(NOT_STORED):
                     exchange.errors[server_id] = str(error)

@@ -43,6 +43,7 @@ PEER_REQUESTS_MAX: Final = 8192
 SERVICES: Final = 0
 READ_INDEX: Final = 1
 ADMINISTRATION: Final = 2
+KEYRING_BY_LEADER: Final = 9
 # Any server answers these:
 METRICS: Final = 3
 TUNNELS: Final = 4

@@ -66,6 +66,7 @@ from nodestate.replication.keyring import Keyring, Members
 from nodestate.replication.leader_calls import (
     HISTORY,
     KEYRING,
+    KEYRING_BY_LEADER,
     READ_INDEX,
     PeerRequests,
     Reads,
@@ -309,10 +310,14 @@ class Replica:
             view=self,
             members=self._members,
             ask_peer=self._offer_keys,
+            ask_leader=partial(self.peer_requests.ask_leader, kind=KEYRING_BY_LEADER),
             clock=clock,
             logger=logger,
         )
         self.peer_requests.answer_with(self.keyring.answer, kind=KEYRING)
+        self.peer_requests.answer_with(
+            self.keyring.exchange_for_peer, kind=KEYRING_BY_LEADER
+        )
         self._applied_waiters = AppliedWaiters(clock)
         self._change_waiters = ChangeWaiters(clock)
         self._touched: list[WatchKey] = []

@@ -13,7 +13,7 @@ from nodestate.replication.keyring import Keyring, Members
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.encryption import KEYRING_FILE, Cipher
 from nodestate.wire.problems import ProblemError
-from tests.fakes import FakeClock, FakeReplica, settle
+from tests.fakes import FakeClock, FakeReplica, no_leader, settle
 from tests.fsm.pooling import put_variable
 from tests.server.api.conftest import MemoryDisk, logger_into
 from tests.systems import failing_directory_syncs
@@ -48,6 +48,7 @@ class Servers:
             members=self.members,
             clock=self.clock,
             ask_peer=self.ask,
+            ask_leader=no_leader,
             logger=logger_into(self.logs),
         )
 

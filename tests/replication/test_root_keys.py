@@ -5,6 +5,7 @@ with their file.
 import asyncio
 import errno
 from base64 import b64encode
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -17,6 +18,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Accepted
 from nodestate.replication import administration
+from nodestate.replication.keyring import Keyring
 from nodestate.storage.encryption import KEYRING_FILE, Cipher, ciphers_in
 from nodestate.wire.problems import ProblemError
 from tests.replication.clusters import on_leader, register, until, with_cluster
@@ -63,6 +65,14 @@ def lose_and_block_keyring(cluster, name):
 
     disk.replace_file = replace_file
     return lambda: delattr(disk, "replace_file")
+
+
+def cut_from_other_followers(cluster, server):
+    others = [name for name in followers(cluster) if name != server.server_id]
+    for name in others:
+        cluster.network.cut(server.server_id, name)
+        cluster.network.cut(name, server.server_id)
+    return others
 
 
 async def empty(cluster, name):
@@ -391,3 +401,53 @@ async def test_a_server_that_was_down_deletes_a_removed_key_and_does_not_spread_
         await asyncio.sleep(0.01)
 
     await until(lambda: key_ids(cluster, down) == {new})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["cipher_for_writing", "cipher_for_rotation"])
+@with_cluster(5)
+async def test_a_follower_that_reaches_only_the_leader_puts_a_key_on_a_majority(
+    cluster, follower, how
+):
+    cut_from_other_followers(cluster, follower)
+
+    cipher = await getattr(follower.services.keyring, how)(5.0)
+
+    assert sum(cipher.key_id in key_ids(cluster, one) for one in voters(cluster)) >= 3
+    assert await register(follower)
+
+
+@pytest.mark.slow
+@with_cluster(5)
+async def test_the_leader_vouches_for_a_key_in_use_only_if_a_majority_has_it_now(
+    cluster, leader, follower
+):
+    await write(leader)
+    others = cut_from_other_followers(cluster, follower)
+    mend, *_ = [lose_and_block_keyring(cluster, name) for name in others]
+    keyring = follower.services.keyring
+
+    with pytest.raises(ProblemError, match="No space left"):
+        await keyring.cipher_for_writing(5.0)
+
+    mend()
+    cipher = await keyring.cipher_for_writing(5.0)
+    assert key_ids(cluster, others[0]) == {cipher.key_id}
+
+
+@pytest.mark.slow
+@with_cluster(5)
+async def test_a_follower_that_reaches_only_the_leader_replaces_no_key_that_others_have(
+    cluster, leader, follower, monkeypatch
+):
+    others = cut_from_other_followers(cluster, follower)
+    cipher = Cipher(bytes(32))
+    cluster.disks[others[0]].put_file(KEYRING_FILE, cipher.line)
+    # Only the write is to fetch the key.
+    monkeypatch.setattr(Keyring, "fetch", AsyncMock())
+    await write(leader, cipher)
+    await asyncio.sleep(0.5)
+
+    used = await follower.services.keyring.cipher_for_writing(5.0)
+
+    assert used.key_id == cipher.key_id

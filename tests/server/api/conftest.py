@@ -53,6 +53,7 @@ from tests.fakes import (
     FakeProposer,
     FakeReplica,
     SequentialIds,
+    no_leader,
     settle,
 )
 from tests.waiting import DEADLINE_S
@@ -277,6 +278,7 @@ async def running_api(**settings):
         view=replica,
         members=members,
         ask_peer=ask_peer,
+        ask_leader=no_leader,
         clock=clock,
         logger=logger_into(logs),
     )

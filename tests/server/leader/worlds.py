@@ -36,6 +36,7 @@ from tests.fakes import (
     FakeProposer,
     FakeReplica,
     SequentialIds,
+    no_leader,
     settle,
 )
 from tests.planning.rolling import Rolling
@@ -76,6 +77,7 @@ class World:
                 view=self.replica,
                 members=Members,
                 ask_peer=None,
+                ask_leader=no_leader,
                 clock=self.clock,
                 logger=structlog.get_logger(),
             ),
