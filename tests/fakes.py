@@ -30,6 +30,7 @@ from nodestate.interfaces import (
     SavedSnapshot,
     ServerAddress,
 )
+from nodestate.model.clock_steps import Sighting
 from nodestate.model.command import FinishRestore, RaiseVersion
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Origin, Request
@@ -39,6 +40,7 @@ from nodestate.model.versions import (
     is_live,
     without_newer_fields,
 )
+from nodestate.replication.watched_time import WatchedTime
 from nodestate.watches.event_buffer import EventBuffer, attribution_of
 from nodestate.watches.observers import Observers
 from nodestate.watches.watch import Watch
@@ -136,9 +138,14 @@ class FakeClock:
         """Move only the wall clock back, as a correction of the machine's time does."""
         self._now_ns -= round(seconds * 1e9)
 
-    def suspend(self, seconds):
-        """Advance only the wall clock, as happens while a laptop sleeps."""
+    def set_ahead(self, seconds):
+        """Advance only the wall clock, as a correction or a resumed virtual machine does."""
         self._now_ns += round(seconds * 1e9)
+
+    def suspend(self, seconds):
+        """Sleep as a laptop does: both clocks go on, but each timer keeps the time it had left."""
+        self._began_s += seconds
+        self.set_ahead(seconds)
 
     def _pass(self, duration_ns):
         if duration_ns > 0:
@@ -305,6 +312,19 @@ class FakeReplica:
                 self._observers.reset(self._state)
         self.watch.wake((*applied.keys, HISTORY_KEY))
         return applied.outcome
+
+
+def lone_watched_time(clock, replica):
+    """Return the `WatchedTime` of a server that has no peers, and has led until now."""
+
+    async def ask_majority():
+        pass
+
+    watched = WatchedTime(
+        clock, replica, ask_majority=ask_majority, last_command=lambda: None
+    )
+    watched.note(Sighting(replica.applied_index(), clock.now_ns()))
+    return watched
 
 
 @contextmanager

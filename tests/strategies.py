@@ -35,6 +35,7 @@ from nodestate.model.command import (
     SetHold,
     SetOverallBudget,
     SetRuleStanding,
+    StepClock,
     SuspectNodes,
     TakeRuleStep,
     UpdateNodeStatus,
@@ -318,6 +319,11 @@ rule_commands = st.one_of(
         key=keys,
         meta=st.dictionaries(words, optional(words), max_size=2),
         seed=seeds,
+    ),
+    command(
+        StepClock,
+        before_index=st.integers(0, 30),
+        before_ns=st.sampled_from([0, 1_700_000_000 * 10**9, 3_000_000_000 * 10**9]),
     ),
     command(ExpireConditions, keys=st.lists(keys, max_size=3).map(tuple)),
     command(

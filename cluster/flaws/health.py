@@ -21,7 +21,7 @@ from nodestate.fsm import capacity, holds, node_rules, plans, registry, rule_cas
 from nodestate.fsm.state import State
 from nodestate.model.command import DeleteNodeRule
 from nodestate.model.event import NodeChanged
-from nodestate.planning import occupancy, symptoms
+from nodestate.planning import node_rules as rule_plans, occupancy, symptoms
 from nodestate.server.api.endpoints import conditions
 from nodestate.server.leader import node_rules as keeper
 
@@ -64,27 +64,30 @@ def restores_holds_without_their_cases(real: Any, self: State, restored: State) 
 
 
 @flaw(CAUSE, HEALTH, 0)
-def waits_for_a_recovery_in_the_future(patch: Patches) -> None:
+@instead_of(State, "in_present")
+def waits_for_a_recovery_in_the_future(
+    _real: Any, _: State, at_ns: int, _now_ns: int
+) -> int:
     """A node rule trusts the time of a condition's change, though the clocks went back since."""
-    patch.put(keeper._NodeMemory, "since_ns", lambda _, __, one: one.since.ns)
+    return at_ns
 
 
 @flaw(CAUSE, AGENTS, 0)
-def keeps_a_recovered_node_closed(patch: Patches) -> None:
+@instead_of(rule_plans, "_held")
+def keeps_a_recovered_node_closed(
+    real: Any, state: State, rule: Any, *rest: Any, **named: Any
+) -> Any:
     """A node rule never finds that a node has been healthy for long enough."""
-    real = keeper._NodeMemory.since_ns
-
-    def mutant(self: Any, key: Any, condition: Any) -> int:
-        since_ns = real(self, key, condition)
-        return since_ns + (1 << 50) if condition.status == "healthy" else since_ns
-
-    patch.put(keeper._NodeMemory, "since_ns", mutant)
+    return real(state, replace(rule, recover_after=1 << 50), *rest, **named)
 
 
 @flaw(DUE, HEALTH, 0)
-def opens_at_the_first_healthy_report(patch: Patches) -> None:
-    """A node rule treats every change of a condition as long past, and so never waits."""
-    patch.put(keeper._NodeMemory, "since_ns", lambda *_: 0)
+@instead_of(keeper, "judge_rule")
+def opens_at_the_first_healthy_report(
+    real: Any, state: State, rule: Any, *rest: Any
+) -> Any:
+    """A node rule never waits for a condition to last."""
+    return real(state, replace(rule, for_=0, recover_after=0), *rest)
 
 
 @flaw(REPAIRED_ONCE, HEALTH, 0)

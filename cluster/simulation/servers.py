@@ -257,6 +257,8 @@ class SimulatedServer:
             metrics=metrics,
             logger=logger,
         )
+        if history is not None:
+            history.watched_now_ns = self.timekeeper.watched.now_ns
         self.proposer = LogProposer(
             self.replica,
             config=config,
@@ -284,6 +286,7 @@ class SimulatedServer:
             ids=self.ids,
             metrics=metrics,
             logs=LogFeed(),
+            watched_now_ns=self.timekeeper.watched.now_ns,
             logger=logger,
         )
         self.leader_services: LeaderServices | None = None
@@ -299,6 +302,7 @@ class SimulatedServer:
                 metrics=metrics,
                 logger=logger,
                 keyring=self.replica.keyring,
+                watched_time=self.timekeeper.watched,
                 known_version=self.replica.peers.known_version,
             )
             services = AnswerJudge(

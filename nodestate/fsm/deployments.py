@@ -137,9 +137,11 @@ def _evaluation(
     return EvaluationCreated(replace(made.evaluation, deployment_id=deployment.id))
 
 
-def _extended(group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
+def _extended(state: State, group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
     """Return the group with its progress deadline restarted, if that deadline is running."""
-    return with_new_deadline(group, at_ns) if group.require_progress_by.ns else group
+    if not group.require_progress_by.ns:
+        return group
+    return with_new_deadline(group, state.deadline_start_ns(at_ns))
 
 
 # Counters and deadlines, which follow from changes of allocations
@@ -170,9 +172,7 @@ def with_counters(
         deployment = written.get(id_) or state.deployments.get(id_)
         if deployment is None or name not in deployment.task_groups:
             continue
-        group = _counted(
-            deployment, state.allocations.get(allocation.id), allocation, at_ns
-        )
+        group = _counted(state, deployment, allocation, at_ns)
         if group != deployment.task_groups[name]:
             groups = deployment.task_groups | {name: group}
             written[id_] = changed_deployment(
@@ -188,10 +188,11 @@ def with_counters(
 
 
 def _counted(
-    deployment: Deployment, before: Allocation | None, after: Allocation, at_ns: int
+    state: State, deployment: Deployment, after: Allocation, at_ns: int
 ) -> DeploymentGroup:
     """Return the allocation's deployment group, with counters and deadline after the change."""
     group = deployment.task_groups[after.task_group]
+    before = state.allocations.get(after.id)
     if before is None or before.deployment_id != deployment.id:
         group = replace(group, placed_allocs=group.placed_allocs + 1)
         if is_canary(after):
@@ -199,7 +200,7 @@ def _counted(
             group = replace(group, placed_canaries=canaries)
         if group.require_progress_by.ns:
             return group
-        return with_new_deadline(group, at_ns)
+        return with_new_deadline(group, state.deadline_start_ns(at_ns))
     old_verdict = first_verdict(before)
     new_verdict = first_verdict(after)
     healthy_count = group.healthy_allocs
@@ -220,7 +221,7 @@ def _counted(
     has_left = deployment.is_active and is_done(before) and not is_done(after)
     if has_left or (new_verdict and not old_verdict):
         # Use the server's time, because an agent's clock may be ahead or behind.
-        return with_new_deadline(group, at_ns)
+        return with_new_deadline(group, state.deadline_start_ns(at_ns))
     return group
 
 
@@ -354,7 +355,7 @@ def decide_rested(
     for id_ in sorted(ids):
         deployment = state.deployments[id_]
         groups = {
-            name: _extended(group, at_ns)
+            name: _extended(state, group, at_ns)
             for name, group in deployment.task_groups.items()
         }
         restarted = changed_deployment(deployment, index, at_ns, task_groups=groups)
@@ -475,7 +476,8 @@ def decide_pause(
         status=status,
         status_description=IS_PAUSED,
         task_groups={
-            name: _extended(group, at_ns) for name, group in found.task_groups.items()
+            name: _extended(state, group, at_ns)
+            for name, group in found.task_groups.items()
         },
     )
     events: list[Event] = [DeploymentStatusUpdated(deployment)]
@@ -531,7 +533,7 @@ def _promote(
     if faults:
         return Refused(RefusalCode.CONFLICT, fault_list(faults))
     for name in names:
-        groups[name] = replace(_extended(groups[name], at_ns), promoted=True)
+        groups[name] = replace(_extended(state, groups[name], at_ns), promoted=True)
     promoted = changed_deployment(deployment, index, at_ns, task_groups=groups)
     canaries = [
         AllocationPromoted(
@@ -768,7 +770,7 @@ def next_step(
     now = Timestamp(entry.at_ns)
     presumed: list[Event] = [
         AllocationHealthSet(_with_status(one, entry, healthy=True, timestamp=now))
-        for due_ns, one in presumed_healthy(state, progress)
+        for due_ns, one in presumed_healthy(state, progress, entry.at_ns)
         if due_ns <= entry.at_ns
     ]
     if presumed:
@@ -815,7 +817,7 @@ def _blocks_auto_promotion(state: State, one: Allocation) -> bool:
 
 
 def presumed_healthy(
-    state: State, progress: ProgressCounts
+    state: State, progress: ProgressCounts, now_ns: int
 ) -> list[tuple[int, Allocation]]:
     """Return the allocations that will count as healthy without a report, and from when.
 
@@ -830,7 +832,7 @@ def presumed_healthy(
         return []
     job = state.jobs[progress.deployment.job_key]
     if job.type.is_daemon:
-        return _presumed_of_system(state, job, progress)
+        return _presumed_of_system(state, job, progress, now_ns)
     waits_ns = {
         group.name: group.update.min_healthy_time
         for group in job.task_groups
@@ -852,14 +854,14 @@ def presumed_healthy(
         if any(one.has_reported_health for one in state.allocations_on(key))
     }
     return [
-        (one.modify_time + waits_ns[one.task_group], one)
+        (state.in_present(one.modify_time, now_ns) + waits_ns[one.task_group], one)
         for one in unjudged
         if one.node_key not in judging or one.was_healthy is True
     ]
 
 
 def _presumed_of_system(
-    state: State, job: Job, progress: ProgressCounts
+    state: State, job: Job, progress: ProgressCounts, now_ns: int
 ) -> list[tuple[int, Allocation]]:
     """Return `presumed_healthy` for a system job: its allocations whose agent gives no verdict.
 
@@ -882,7 +884,8 @@ def _presumed_of_system(
             features = (node.attributes or {}).get("nodestate.features", "")
             agent_judges = SYSTEM_HEALTH in features.split(",")
             if not agent_judges and not failing_task(one.task_states):
-                presumed.append((one.modify_time + waits_ns[one.task_group], one))
+                since_ns = state.in_present(one.modify_time, now_ns)
+                presumed.append((since_ns + waits_ns[one.task_group], one))
     return presumed
 
 

@@ -42,7 +42,6 @@ from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.model.versions import (
-    LATEST_VERSION,
     LIVENESS_VERSION,
     RECONNECTS_VERSION,
     WHOLE_STOPS_VERSION,
@@ -94,20 +93,15 @@ def has_ended_early(allocation: Allocation, job: Job | None) -> bool:
 
 
 def stopped_by_agent_at_ns(
-    allocation: Allocation,
-    job: Job | None,
-    now_ns: int,
-    version: int = LATEST_VERSION,
-    *,
-    missed_ns: int = 0,
+    state: State, allocation: Allocation, now_ns: int, *, missed_ns: int = 0
 ) -> int:
     """Return the time by which a cut-off agent will have stopped the allocation by itself.
 
-    Return 0 if the group has no `stop_after_client_disconnect` in `job`, the version that the
+    Return 0 if the group has no `stop_after_client_disconnect` in the job version that the
     allocation runs. The time counts from when the allocation became unknown or lost, or from
-    `now_ns` if it is neither yet; or from `missed_ns` if that is later. Rules of the state machine
-    must pass the state's `version`.
+    `now_ns` if it is neither yet; or from `missed_ns` if that is later.
     """
+    job = state.job_of(allocation)
     group = None if job is None else job.group(allocation.task_group)
     if group is None:
         return 0
@@ -119,12 +113,15 @@ def stopped_by_agent_at_ns(
     )
     if allocation.alloc_states and allocation.alloc_states[-1].value == UNKNOWN:
         silent_since_ns = allocation.alloc_states[-1].time.ns
-    if version >= WHOLE_STOPS_VERSION:
+    silent_since_ns = state.in_present(silent_since_ns, now_ns)
+    if missed_ns:
+        silent_since_ns = max(silent_since_ns, state.in_present(missed_ns, now_ns))
+    if state.version >= WHOLE_STOPS_VERSION:
         kill_ns = sum(map(_longest_stop_ns, _in_order_of_stopping(group)))
     else:
         kill_ns = _longest_stop_ns(group.tasks)
     stop_ns = (group.shutdown_delay or 0) + max(kill_ns, KILL_NS_MIN)
-    return min(max(silent_since_ns, missed_ns) + after_ns + stop_ns, TIME_NS_MAX)
+    return min(silent_since_ns + after_ns + stop_ns, TIME_NS_MAX)
 
 
 def _in_order_of_stopping(group: TaskGroup) -> tuple[list[Task], ...]:

@@ -9,6 +9,7 @@ from nodestate.fsm.admissions import admission_of
 from nodestate.fsm.registry import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.admission import Admission
+from nodestate.model.clock_steps import certain_now_ns
 from nodestate.model.command import CreateJoinToken, DeleteJoinToken, Registration
 from nodestate.model.event import (
     AdmissionUpdated,
@@ -46,10 +47,13 @@ def decide_create_join_token(
     if command.token.id in state.join_tokens:
         return DUPLICATE  # writing it again would give its uses back
     is_full = len(state.join_tokens) >= JOIN_TOKENS_MAX
+    now_ns = command.at_ns
+    if not is_full:
+        now_ns = certain_now_ns(state.clock_steps, now_ns)
     events: list[Event] = [
         JoinTokenDeleted(one)
         for _, one in sorted(state.join_tokens.items())
-        if one.is_expired(command.at_ns) or (is_full and one.is_used_up)
+        if one.is_expired(now_ns) or (is_full and one.is_used_up)
     ]
     if is_full and not events:
         return TOO_MANY

@@ -38,7 +38,7 @@ from nodestate.fsm import (  # noqa: F401  importing fills `DECIDE` and `EVOLVE`
     settings,
     variables,
 )
-from nodestate.fsm.disconnects import restore_index
+from nodestate.fsm.clock_steps import break_index
 from nodestate.fsm.evaluations import AppliedEntry
 from nodestate.fsm.external_nodes import decide_register_external, registered_key
 from nodestate.fsm.keys import WatchKey, evaluation_allocations_key, keys_of
@@ -80,8 +80,9 @@ EVERYTHING: Final[WatchKey] = ()
 SLICED_EVENTS_MIN: Final = 64
 """`decide_ahead` lets its caller pause if an entry has at least this many events. An entry with
 fewer events is applied in a few milliseconds."""
-DECIDED_BEFORE_RESTORE: Final = Refused(RefusalCode.CONFLICT, RESTORED_SINCE)
-"""The refusal of a command whose `decided_index` is older than the last restore."""
+VOID_DECISION: Final = Refused(RefusalCode.CONFLICT, RESTORED_SINCE)
+"""The refusal of a command whose `decided_index` is older than the last restore, or than the last
+step of the cluster's time. The text is stored with outcomes, and so never changes."""
 
 Decided = Decision | Event | Refused
 """What `_decide` returns. A bare `Event` is the change of one node and nothing else."""
@@ -158,7 +159,7 @@ def check(state: State, command: Command) -> Refused | None:
     """Return a refusal if the command must not enter the log, as some server may not know it yet.
 
     Also refused are the first piece of a snapshot that is too new (`refuse_newer`), and a command
-    whose `decided_index` is older than the last restore.
+    whose `decided_index` is older than `break_index`.
 
     The command is also decided in a dry run, whose result is ignored: if its rule refuses the
     command, this function still returns `None`. The dry run makes a faulty rule raise here and not
@@ -169,8 +170,8 @@ def check(state: State, command: Command) -> Refused | None:
         return refused
     # The restore may have lowered the state's version. The command would then enter the log
     # without its `decided_index`, and `apply` could not refuse it.
-    if 0 < command.decided_index < restore_index(state):
-        return DECIDED_BEFORE_RESTORE
+    if 0 < command.decided_index < break_index(state):
+        return VOID_DECISION
     index = max(state.indexes.values()) + 1
     if type(command) in DECIDE:
         _decide(state, index, command)
@@ -279,8 +280,8 @@ def _apply_command(
         return _apply_restoring(state, index, command)
     # This check has no guard by the state's version, which a restore can lower. The field is set
     # only in entries that were proposed when all servers knew it.
-    if 0 < command.decided_index < restore_index(state):
-        return Applied(DECIDED_BEFORE_RESTORE, (), ())
+    if 0 < command.decided_index < break_index(state):
+        return Applied(VOID_DECISION, (), ())
     if decided is None:
         decided = _decide(state, index, command)
         if isinstance(decided, Decision):

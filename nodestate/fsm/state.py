@@ -45,6 +45,7 @@ from nodestate.model.acl import (
 from nodestate.model.admission import Admission
 from nodestate.model.allocation import COMPLETE, LOST, Allocation, InstanceName
 from nodestate.model.batch import PERIODIC_INFIX, LaunchCursor
+from nodestate.model.clock_steps import SLACK_NS, ClockStep, in_present
 from nodestate.model.deployment import Deployment, ScalingHistory, latest_of
 from nodestate.model.erasure import Erasure
 from nodestate.model.evaluation import Evaluation
@@ -68,8 +69,10 @@ from nodestate.model.node_rule import OVERALL, NodeRule, OverallBudget, RuleCase
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.service import ServiceInstance, ServiceReport
 from nodestate.model.settings import (
+    CLOCK,
     VERSION,
     AutopilotSettings,
+    ClockSteps,
     EarlyJob,
     SchedulerSettings,
     Setting,
@@ -651,6 +654,33 @@ class State(Tables):
         """Return the state version, which selects the rules that entries are applied by."""
         setting = self.settings.get(VERSION)
         return setting.number if type(setting) is StateVersion else 0
+
+    @property
+    def clock_steps(self) -> tuple[ClockStep, ...]:
+        """Return the last steps of the cluster's time, the oldest first."""
+        setting = self.settings.get(CLOCK)
+        return setting.steps if type(setting) is ClockSteps else ()
+
+    def in_present(self, at_ns: int, now_ns: int) -> int:
+        """Return a record's timestamp, moved by the steps of the cluster's time since then.
+
+        Count from the result whatever ends in a deletion, or in a stop or a second run of work.
+        """
+        steps = self.clock_steps
+        return in_present(steps, at_ns, now_ns) if steps else at_ns
+
+    def deadline_start_ns(self, at_ns: int) -> int:
+        """Return the time from which a deadline counts that a command stamped `at_ns` sets.
+
+        A command may get its time before a step forward, and enter the log after the step. Its
+        deadline would then be overdue at once.
+        """
+        setting = self.settings.get(CLOCK)
+        if type(setting) is not ClockSteps:
+            return at_ns
+        last = setting.steps[-1]
+        is_stale = last.before_ns <= at_ns + SLACK_NS < last.after_ns
+        return at_ns + last.length_ns if is_stale else at_ns
 
     @property
     def later_fields_index(self) -> int:

@@ -245,17 +245,18 @@ def _wait_for(
     if node and not node.is_silent and old.is_stopping:
         if is_strict or (must_run_alone and state.version >= HUNG_BATCH_VERSION):
             return wait
-        limit_ns = old.modify_time + overdue_after_ns(group) - at_ns
+        stopped_ns = state.in_present(old.modify_time, at_ns)
+        limit_ns = stopped_ns + overdue_after_ns(group) - at_ns
         return replace(wait, limit=min(max(limit_ns, 0), TIME_NS_MAX))
     # The leader doubts that the silent node has died, so `old` may still run.
     if must_run_alone and old.is_stopping and is_in_doubt(state, old):
         return wait  # at the latest until the doubt ends, and `old` is lost
-    end_ns = stopped_by_agent_at_ns(old, old_job, at_ns, state.version)
+    end_ns = stopped_by_agent_at_ns(state, old, at_ns)
     may_overlap = is_strict and not _is_left_to_agent(state, old, new)
     if node and not node.is_silent and (may_overlap or _may_be_done(state, old)):
         # The node is back, and stops the lost allocation. This wait needs a limit: an agent
         # that has no record of the allocation reports no end.
-        back_ns = node.status_updated_at * NANOSECONDS
+        back_ns = state.in_present(node.status_updated_at * NANOSECONDS, at_ns)
         end_ns = max(end_ns, min(back_ns + overdue_after_ns(group), TIME_NS_MAX))
     return replace(wait, limit=end_ns - at_ns) if end_ns > at_ns else None
 
@@ -288,7 +289,7 @@ def overdue_after_ns(group: TaskGroup) -> int:
     return (group.shutdown_delay or 0) + tasks_ns + unheard_ns + OVERDUE_NS
 
 
-def wait_end_ns(state: State, awaited_id: str) -> int | None:
+def wait_end_ns(state: State, awaited_id: str, now_ns: int) -> int | None:
     """Return when the wait for the allocation `awaited_id` runs out, in Unix nanoseconds.
 
     Return 0 if the wait's limit is 0, and `None` if no allocation waits for it with a limit. If
@@ -301,7 +302,8 @@ def wait_end_ns(state: State, awaited_id: str) -> int | None:
         one = state.allocations[id_]
         wait = one.waits_for
         if wait and wait.alloc_id == awaited_id and wait.limit is not None:
-            return one.modify_time + wait.limit if wait.limit else 0
+            since_ns = state.in_present(one.modify_time, now_ns)
+            return since_ns + wait.limit if wait.limit else 0
     return None
 
 

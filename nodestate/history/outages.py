@@ -124,19 +124,21 @@ class OutageSearch:
             await self._search(begins.index)
 
         def shown(found: _Found) -> Outage:
-            known_ns = (found.end.at_ns or now_ns) - (
-                found.start.at_ns or begins.time.ns
+            from_ns = found.start.at_ns or begins.time.ns
+            # A later entry may have an earlier time, as after a clock was set back.
+            to_ns = found.end.at_ns and max(found.end.at_ns, from_ns)
+            closed_to = Timestamp(
+                max(found.opened_ns, from_ns) if found.opened_ns else to_ns
             )
-            closed_to = Timestamp(found.opened_ns or found.end.at_ns)
             return Outage(
                 node_id=found.node.id,
                 name=found.node.name,
                 status=found.status,
                 from_=Timestamp(found.start.at_ns),
                 from_index=found.start.index,
-                to=Timestamp(found.end.at_ns),
+                to=Timestamp(to_ns),
                 to_index=found.end.index,
-                duration=max(known_ns, 0),  # the servers' clocks may differ
+                duration=max((to_ns or now_ns) - from_ns, 0),
                 purged=found.is_purged,
                 maintenance=found.is_maintenance,
                 reason=found.reason,

@@ -34,6 +34,7 @@ from nodestate.history.kinds import KINDS, RESTORE
 from nodestate.history.patches import Patch, Undoing, compared, renewed_untils
 from nodestate.history.recorder import History
 from nodestate.interfaces import StateView
+from nodestate.model.clock_steps import step_after
 from nodestate.model.command import SetConditions
 from nodestate.model.encoding import JSON
 from nodestate.model.node import Node, NodeKey
@@ -209,6 +210,7 @@ class Timeline:
             if kind.table is not None
         }
         self._indexes = history.state.indexes.copy()
+        self._clock_steps = history.state.clock_steps
         self._in_memory: dict[int, Chunk] = {}
         self._cached: OrderedDict[int, Chunk] = OrderedDict()
         self._erasures = Erasures(history.state)
@@ -408,16 +410,35 @@ class Timeline:
             raise TrimmedHistoryError(COPYING)
 
     async def _last_index_until(self, at_ns: int, begins: Moment) -> int:
+        """Return the last entry up to a time, or -1 if the time is before `begins`.
+
+        Only the entries up to the end of the time's stretch are searched. After a step back, later
+        entries have earlier times.
+        """
+        step = step_after(self._clock_steps, at_ns)
+        last_index = self.index if step is None else step.index - 1
+        if last_index < begins.index:
+            return -1
+
+        def is_after_step(entry: Entry) -> bool:
+            """Say whether the entry got the earlier time before a step back was logged."""
+            if step is None or step.length_ns > 0:
+                return False
+            return step.precedes(entry.index, entry.at_ns)
+
         spans = [
             span
             for span in reversed(self._spans)
-            if span.last > begins.index and 0 < span.earliest_ns <= at_ns
+            if span.last > begins.index
+            and span.first <= last_index
+            and 0 < span.earliest_ns <= at_ns
         ]
         async for span, chunk in self._walk(spans):
             # Search the entries before the span too: a chunk whose span was narrowed still has the
             # times of the whole chunk.
             for entry in reversed(chunk.entries):
-                if 0 < entry.at_ns <= at_ns and entry.index <= span.last:
+                is_within = entry.index <= min(span.last, last_index)
+                if is_within and 0 < entry.at_ns <= at_ns and not is_after_step(entry):
                     return entry.index
         return begins.index if at_ns >= begins.time.ns else -1
 

@@ -118,6 +118,8 @@ class History:
         """Increases when the file is opened or repaired. Spans that a reader took under an earlier
         revision may no longer match the file."""
         self.gap_found = asyncio.Event()
+        self.watched_now_ns: Callable[[], int | None] = lambda: None
+        """`WatchedTime.now_ns`; nothing is removed for its age while this returns `None`."""
         self.peer_ids: Callable[[], Sequence[str]] = tuple
         self.awaits_copy = False
         """Whether damage may have left gaps, and the attempts to fill them from peers are not yet
@@ -131,7 +133,7 @@ class History:
         self._ends: list[int] = []
         self._changes: list[Change] = []
         self._byte_count = 0
-        self._started_s = self._opened_s = clock.monotonic_s()
+        self._opened_s = clock.monotonic_s()
         self._queue: deque[_Queued] = deque()
         self._queued_weight = 0
         self._node_change_counts: dict[str, int] = {}
@@ -671,13 +673,16 @@ class History:
             return 0
         if self.file.byte_count > self.file.kept_bytes:
             return self._step_count()
-        # A clock that is years ahead at the start must not expire everything at once. So "now" is
-        # at most the newest entry's time plus the time that this server has run.
-        newest_ns = next(filter(None, (s.latest_ns for s in reversed(self.spans))), 0)
-        run_ns = int((self.clock.monotonic_s() - self._started_s) * NANOSECONDS)
-        now_ns = min(self.clock.now_ns(), newest_ns + run_ns)
+        now_ns = self.watched_now_ns()
+        if now_ns is None:
+            return 0
         oldest_ns = now_ns - int(self._age_s_max * NANOSECONDS)
-        old = [*takewhile(lambda span: span.latest_ns < oldest_ns, self.spans)]
+
+        def is_old(span: Span) -> bool:
+            latest_ns = span.latest_ns and self.state.in_present(span.latest_ns, now_ns)
+            return latest_ns < oldest_ns
+
+        old = [*takewhile(is_old, self.spans)]
         # Chunks without a time are removed only together with a dated chunk that is too old.
         is_dated = any(span.latest_ns for span in old)
         return min(len(old), TRIMMED_CHUNKS_MAX) if is_dated else 0

@@ -17,6 +17,7 @@ from nodestate.local.ending import ClusterError
 from nodestate.local.faults import (
     KILL,
     PAUSE,
+    SKEW_CLOCK,
     SLOW_DISK,
     WIPE,
     ServerFault,
@@ -25,7 +26,7 @@ from nodestate.local.faults import (
     what_to_expect,
 )
 from nodestate.local.healing import wait_for_agreement
-from nodestate.local.members import objection_to_wipe
+from nodestate.local.members import objection_to_wipe, until_time_follows
 from nodestate.local.processes import ServerFiles, empty_data_dir
 
 _SIGNALS: Final = {KILL: SIGKILL, PAUSE: SIGSTOP}
@@ -64,6 +65,8 @@ def inject(
             cluster.say(cluster.describe(fault))
         # Read them under the lock: afterwards `up` or `heal` may end this fault at any time.
         faults = cluster.faults()
+    if fault.kind == SKEW_CLOCK:
+        asyncio.run(until_time_follows(cluster.servers, faults))
     leader_name = leader.name if leader else ""
     if note := what_to_expect(fault, faults, cluster.names, leader_name):
         cluster.say(note)

@@ -21,7 +21,13 @@ from nodestate.local.faults import (
     possible_leaders,
     taken_out,
 )
-from nodestate.local.members import CaughtUp, add_member, ask_members, until_agreed
+from nodestate.local.members import (
+    CaughtUp,
+    add_member,
+    ask_members,
+    until_agreed,
+    until_time_follows,
+)
 from nodestate.local.probe import (
     NO_ANSWER,
     POLL_S,
@@ -187,6 +193,7 @@ def heal(cluster: LocalCluster, server: str = "") -> None:
             asyncio.run(_until_serving(cluster, chosen, sound))
         except (TimeoutError, NodestateError) as error:
             raise ClusterError(f"not healed: {error}") from error
+        asyncio.run(until_time_follows(cluster.servers, cluster.faults()))
     cluster.say(healed)
 
 

@@ -13,12 +13,14 @@ import msgspec
 from aiohttp.http import HttpProcessingError
 
 from nodestate.client import Client
-from nodestate.local.faults import ServerFault
-from nodestate.local.probe import VOTING_POLL_S, VOTING_S_MAX, ask_leader
+from nodestate.local.faults import SKEW_CLOCK, ServerFault, taken_out
+from nodestate.local.probe import VOTING_POLL_S, VOTING_S_MAX, ask_leader, open_session
 from nodestate.local.processes import ServerFiles
 from nodestate.system.metrics import ServerMetrics
 
 _PREFIX: Final = "nodestate_replication_"
+FOLLOWING_S_MAX: Final = 5.0
+"""How long the servers get to follow their clocks, which they read once a second."""
 
 
 class MemberReport(NamedTuple):
@@ -33,6 +35,9 @@ class MemberReport(NamedTuple):
     """Whether the member has lost its journal, or the members have different states."""
     term: int = 0
     applied_index: int = 0
+    clock_offset_s: float = 0.0
+    """How far the member's clock is ahead of the cluster's time."""
+    has_unlogged_step: bool = False
 
 
 class CaughtUp(NamedTuple):
@@ -73,6 +78,8 @@ def _report_of(member: ServerMetrics) -> MemberReport:
         is_damaged=bool(gauges.get("journal_lost") or gauges.get("in_dispute")),
         term=int(gauges.get("term", 0)),
         applied_index=int(gauges.get("applied_index", 0)),
+        clock_offset_s=gauges.get("clock_offset_seconds", 0.0),
+        has_unlogged_step=bool(gauges.get("clock_step_seconds")),
     )
 
 
@@ -150,3 +157,39 @@ async def until_agreed(
         if now_s() > end_s:
             raise TimeoutError(f"after {VOTING_S_MAX:g} s, {reason}")
         await asyncio.sleep(VOTING_POLL_S)
+
+
+async def until_time_follows(
+    servers: Sequence[ServerFiles], faults: Sequence[ServerFault]
+) -> None:
+    """Wait until the cluster's time is that of the majority's clocks, and its step is logged.
+
+    Otherwise a hold that is placed just after a clock's fault could get its end by the old time.
+    The wait ends in silence if the time cannot follow, as without a leader.
+    """
+    skews_s = {files.name: 0.0 for files in servers}
+    for fault in faults:
+        if fault.kind == SKEW_CLOCK:
+            skews_s[fault.server] += fault.by_s
+    out = taken_out(faults)
+    heard = [skew_s for name, skew_s in skews_s.items() if name not in out]
+    quorum = len(servers) // 2 + 1
+    if len(heard) < quorum:
+        return
+    # The time stays where it is unless a majority is ahead of it, or behind it.
+    low_s, high_s = sorted(heard)[-quorum] - 1, sorted(heard)[quorum - 1] + 1
+
+    def has_followed(name: str, report: MemberReport) -> bool:
+        time_s = skews_s.get(name, 0.0) - report.clock_offset_s
+        return low_s <= time_s <= high_s and not report.has_unlogged_step
+
+    present = [files for files in servers if files.name not in out]
+    with suppress(TimeoutError):
+        async with asyncio.timeout(FOLLOWING_S_MAX), open_session() as session:
+            while True:
+                members = await ask_members(session, present)
+                if all(
+                    has_followed(*one) for one in members.items() if one[1].has_leader
+                ):
+                    return
+                await asyncio.sleep(VOTING_POLL_S)

@@ -32,6 +32,7 @@ from nodestate.model.settings import ChosenSetting
 from nodestate.model.variable import Variable, VariableKey
 from nodestate.model.versions import (
     ADMISSIONS_VERSION,
+    CLOCK_STEPS_VERSION,
     CONDITIONS_VERSION,
     DEPLOYMENTS_VERSION,
     DIGEST_BOOTSTRAP_VERSION,
@@ -95,7 +96,7 @@ class _Command(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
     """The reason for the command; used only by the history and by event streams."""
     decided_index: Annotated[int, Since(12, is_optional=True)] = 0
     """Set on a decision of the leader: the last entry that was applied when the leader began to
-    read the state. The command is refused if a snapshot was restored after that entry."""
+    read the state. The command is refused if a restore or a step of the time came after that entry."""
 
     @property
     def version_needed(self) -> int:
@@ -1192,6 +1193,18 @@ class RaiseVersion(_Command, frozen=True, kw_only=True, tag="version.raise"):
     version: Annotated[int, msgspec.Meta(ge=1, le=LATEST_VERSION)]
 
 
+class StepClock(_Command, frozen=True, kw_only=True, tag="clock.step"):
+    """Log that the cluster's time has come from `before_ns` to `at_ns`, unwatched by any leader.
+
+    `before_index` was the last entry at `before_ns`.
+    """
+
+    since: ClassVar[int] = CLOCK_STEPS_VERSION
+
+    before_index: int
+    before_ns: int
+
+
 class AskOfMember(_Command, frozen=True, kw_only=True, tag="member.ask"):
     """Record in the history who asks for a membership change or a leadership transfer.
 
@@ -1293,6 +1306,7 @@ Command = (
     | UpsertNodePools
     | DeleteNodePools
     | RaiseVersion
+    | StepClock
     | AskOfMember
     | EraseJob
     | UpdateSetting

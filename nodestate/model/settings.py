@@ -4,8 +4,9 @@ from typing import Annotated, ClassVar, Final
 
 from msgspec import UNSET, UnsetType
 
+from nodestate.model.clock_steps import ClockStep
 from nodestate.model.node import Record
-from nodestate.model.versions import LATER_FIELDS_VERSION, Since
+from nodestate.model.versions import CLOCK_STEPS_VERSION, LATER_FIELDS_VERSION, Since
 
 FIRST_INDEX: Final = 1
 """The index at which the cluster was formed, and that of unchanged settings."""
@@ -18,6 +19,7 @@ SPREAD: Final = "spread"
 VERSION: Final = "version"
 AUTOPILOT: Final = "autopilot"
 SCHEDULER: Final = "scheduler"
+CLOCK: Final = "clock"
 
 
 class EarlyJob(Record, frozen=True, kw_only=True):
@@ -66,6 +68,16 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
         return self.later_fields_index
 
 
+class ClockSteps(Record, frozen=True, kw_only=True, tag=CLOCK):
+    """The last steps of the cluster's time, the oldest first. A restore keeps them."""
+
+    kind: ClassVar[str] = CLOCK
+
+    steps: Annotated[tuple[ClockStep, ...], Since(CLOCK_STEPS_VERSION)] = ()
+    create_index: Annotated[int, Since(CLOCK_STEPS_VERSION)] = 0
+    modify_index: Annotated[int, Since(CLOCK_STEPS_VERSION)] = 0
+
+
 class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):
     """Autopilot's settings: when a server counts as healthy, and what the leader does by itself.
 
@@ -109,5 +121,5 @@ class SchedulerSettings(Record, frozen=True, kw_only=True, tag=SCHEDULER):
 
 ChosenSetting = AutopilotSettings | SchedulerSettings
 """The settings that operators change; one that was never written has its defaults."""
-Setting = StateVersion | ChosenSetting
+Setting = StateVersion | ClockSteps | ChosenSetting
 """Any record of the settings table, in which its `kind` is its key."""

@@ -209,6 +209,8 @@ stopped at once. A shutdown with a wait of zero drains its node like any other d
 AWAITED_DISKS_VERSION: Final = 14
 """A drain is not completed for a deadline that has been extended since: it may wait for a disk. A
 replacement that waits for a disk is stopped if its batch work finishes."""
+CLOCK_STEPS_VERSION: Final = 15
+"""Adds the steps of the cluster's time, which count towards no deletion and no stop of work."""
 LATEST_VERSION: Final = 15
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 14

@@ -56,7 +56,7 @@ def plan_deployments(
             continue
         with guard.around(subject):
             progress = ProgressCounts(state, deployment)
-            presumed = presumed_healthy(state, progress)
+            presumed = presumed_healthy(state, progress, now_ns)
             if any(
                 due_ns <= now_ns and awaits_heartbeat(one.node_key, due_ns)
                 for due_ns, one in presumed

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from operator import attrgetter
 
 from nodestate.fsm.disconnects import disconnect_of, is_left_to_doubt
+from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
@@ -20,10 +21,9 @@ from nodestate.model.job import (
     KEEP_ORIGINAL,
     KEEP_REPLACEMENT,
     LONGEST_RUNNING,
-    Job,
     TaskGroup,
 )
-from nodestate.model.node import Node, NodeStatus
+from nodestate.model.node import NodeStatus
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped
 
 
@@ -39,13 +39,10 @@ class Absence(Enum):
 
 
 def absence_of(
-    allocation: Allocation,
-    node: Node | None,
-    job: Job | None,
-    eval_id: str,
-    now_ns: int,
+    state: State, allocation: Allocation, eval_id: str, now_ns: int
 ) -> Absence:
-    """Return what to do about an unknown allocation; `job` is the version that it runs."""
+    """Return what to do about an unknown allocation."""
+    node, job = state.node(allocation.node_key), state.job_of(allocation)
     if node is None or node.status is NodeStatus.DOWN or allocation.is_migrating:
         return Absence.LOST
     if is_left_to_doubt(allocation, job):
@@ -56,7 +53,8 @@ def absence_of(
         return Absence.WAIT
     assert allocation.alloc_states, "an unknown allocation says since when"
     is_timeout = eval_id != "" and eval_id == allocation.followup_eval_id
-    if is_timeout or now_ns >= allocation.alloc_states[-1].time.ns + block.lost_after:
+    since_ns = state.in_present(allocation.alloc_states[-1].time.ns, now_ns)
+    if is_timeout or now_ns >= since_ns + block.lost_after:
         return Absence.LOST
     # An agent that is back will report in a moment, so it is too late to start a replacement.
     is_too_late = not node.is_silent and not allocation.next_allocation

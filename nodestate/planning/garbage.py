@@ -172,7 +172,7 @@ class _GarbageBatch:
         return key in self._state.jobs and key not in self._jobs
 
     def _is_old(self, since_ns: int, age_ns: int) -> bool:
-        return self._now_ns - since_ns >= age_ns
+        return self._now_ns - self._state.in_present(since_ns, self._now_ns) >= age_ns
 
     def _take_job(self, key: JobKey, job: Job) -> None:
         if is_job_over(self._state, job) and self._is_old(
@@ -217,8 +217,9 @@ class _GarbageBatch:
         successor = self._state.allocations.get(allocation.next_allocation)
         if allocation.client_status != LOST or (successor and not successor.waits_for):
             return False
-        job = self._state.job_of(allocation)
-        return stopped_by_agent_at_ns(allocation, job, self._now_ns) > self._now_ns
+        return (
+            stopped_by_agent_at_ns(self._state, allocation, self._now_ns) > self._now_ns
+        )
 
     def _awaits_room(self, allocation: Allocation) -> bool:
         """Say whether the allocation's replacement is still queued for lack of room.

@@ -6,7 +6,7 @@ leader acts on the result; the API uses it for a rule's status, and to try a rul
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from copy import copy
 from enum import StrEnum
 from operator import itemgetter
@@ -30,7 +30,7 @@ from nodestate.fsm.waits import overdue_after_ns
 from nodestate.model.command import SERVER, Census, SetRuleStanding, TakeRuleStep
 from nodestate.model.holds import HOLDS_MAX, hold_of, placed_holds
 from nodestate.model.job import JobKey
-from nodestate.model.node import Condition, ConditionStatus, Node, NodeKey, NodeStatus
+from nodestate.model.node import ConditionStatus, Node, NodeKey, NodeStatus
 from nodestate.model.node_rule import (
     Action,
     NodeRule,
@@ -56,8 +56,6 @@ a change of an allocation does not wake the rules."""
 REPAIR_WAIT_NS_MAX: Final = 3600 * NANOSECONDS
 """How long after its dispatch a repair may delay a release, before the node needs a person."""
 
-SinceOf = Callable[[NodeKey, Condition], int]
-"""Returns the time from which a rule's `For` and `RecoverAfter` count, for a node's condition."""
 
 CANNOT_DISPATCH: Final = "cannot dispatch"
 """The start of the description of a refused dispatch. The rest of the text may name the job."""
@@ -160,7 +158,6 @@ def judge_rule(
     rule: NodeRule,
     matching: Collection[NodeKey],
     now_ns: int,
-    since_of: SinceOf = lambda _, condition: condition.since.ns,
     guard: Guard = UNGUARDED,
 ) -> Steps[RulePlan]:
     """Judge a rule's nodes in a `pinned` state; `matching` are the nodes that pass its filter.
@@ -189,7 +186,7 @@ def judge_rule(
             continue
         with guard.around(subject):
             findings.append(
-                _held(state, rule, case, now_ns, since_of, is_matching=key in matching)
+                _held(state, rule, case, now_ns, is_matching=key in matching)
                 if is_held(state, case)
                 else _opened(state, rule, case, now_ns)
             )
@@ -203,7 +200,9 @@ def judge_rule(
             findings.append(Finding(key, Phase.EXCUSED, "opened by hand"))
         elif is_left_for_dead(rule, nodes[key], known):
             findings.append(Finding(key, Phase.PENDING, "the node is down"))
-        elif (due_ns := since_of(key, condition) + rule.for_) > now_ns:
+        elif (
+            due_ns := state.in_present(condition.since.ns, now_ns) + rule.for_
+        ) > now_ns:
             findings.append(Finding(key, Phase.PENDING, due_ns=due_ns))
         else:
             due.append((nodes[key].is_silent, due_ns, key))
@@ -324,7 +323,6 @@ def _held(
     rule: NodeRule,
     case: RuleCase,
     now_ns: int,
-    since_of: SinceOf,
     *,
     is_matching: bool,
 ) -> Finding:
@@ -345,7 +343,11 @@ def _held(
             return Finding(key, Phase.NEEDS_PERSON, text)
         if (
             condition
-            and (due_ns := since_of(key, condition) + rule.recover_after) > now_ns
+            and (
+                due_ns := state.in_present(condition.since.ns, now_ns)
+                + rule.recover_after
+            )
+            > now_ns
         ):
             return Finding(key, Phase.RECOVERING, due_ns=due_ns)
         text = "recovered" if condition else "the condition was cleared"
@@ -396,7 +398,7 @@ def _after_repair(
     if not (is_coming or is_repair_placed(state, case)):
         return release
     phase, text = release.phase, "waiting for the end of its repair"
-    if now_ns - jobs[0].submit_time >= REPAIR_WAIT_NS_MAX:
+    if now_ns - state.in_present(jobs[0].submit_time, now_ns) >= REPAIR_WAIT_NS_MAX:
         phase, text = (
             Phase.NEEDS_PERSON,
             "its repair has not ended in an hour; a release stops it",
@@ -426,7 +428,7 @@ def _dispatching(
             text = "the drain was cancelled, so nothing is dispatched"
             return Finding(key, Phase.NEEDS_PERSON, text)
         # A silent node reports no stop, and the repair may be what revives the node.
-        waited_ns = now_ns - node.last_drain.updated_at.ns
+        waited_ns = now_ns - state.in_present(node.last_drain.updated_at.ns, now_ns)
         if not node.is_silent and _is_work_stopping(state, key, waited_ns):
             text = "waiting for its tasks to stop"
             return Finding(key, Phase.DRAINING, text, due_ns=now_ns + REPAIR_LOOK_NS)

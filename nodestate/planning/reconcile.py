@@ -189,7 +189,7 @@ def _delay_replacements(
         if one.next_allocation or one.index not in sets.gaps:
             continue
         if one.client_status == COMPLETE:
-            due = completed_due_at_ns(one, completed_ids)
+            due = completed_due_at_ns(one, completed_ids, inputs.in_present)
         else:
             due = inputs.stopped_at_ns(one)
         if due > inputs.now_ns:

@@ -139,8 +139,10 @@ class ReconcilerInput(NamedTuple):
 
     def absence(self, unknown: Allocation) -> Absence:
         """Return what to do about an unknown allocation."""
-        node, job = self.view.node(unknown.node_key), self.view.job_of(unknown)
-        return absence_of(unknown, node, job, self.evaluation.id, self.now_ns)
+        return absence_of(self.view, unknown, self.evaluation.id, self.now_ns)
+
+    def in_present(self, at_ns: int) -> int:
+        return self.view.in_present(at_ns, self.now_ns)
 
     def stopped_at_ns(self, lost: Allocation) -> int:
         """Return when the agent must have stopped a lost allocation; 0 if it never will.
@@ -152,7 +154,7 @@ class ReconcilerInput(NamedTuple):
         if not disconnect_of(lost, job).stop_on_client_after:
             return 0
         missed_ns = max((x.at_ns for x in self._missed_heartbeats(lost)), default=0)
-        return stopped_by_agent_at_ns(lost, job, self.now_ns, missed_ns=missed_ns)
+        return stopped_by_agent_at_ns(self.view, lost, self.now_ns, missed_ns=missed_ns)
 
     def _missed_heartbeats(self, one: Allocation) -> list[Moment]:
         node = self.view.node(one.node_key)

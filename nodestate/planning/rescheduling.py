@@ -1,6 +1,6 @@
 """Decides whether and when a failed allocation is replaced. Times and durations are nanoseconds."""
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Final
 
 from nodestate.model.allocation import (
@@ -16,6 +16,9 @@ DELAY_NS_MAX: Final = 2**63 - 1
 """The longest reschedule delay; a longer delay would overflow its timestamp."""
 COMPLETED_AGAIN_NS: Final = 30_000_000_000
 """The minimum time between two replacements of an instance that keeps completing."""
+
+InPresent = Callable[[int], int]
+"""Moves a timestamp by the steps of the cluster's time since; see `State.in_present`."""
 
 
 def events_of(allocation: Allocation) -> tuple[RescheduleEvent, ...]:
@@ -71,12 +74,16 @@ def _grown_delay_ns(delays: list[int], policy: ReschedulePolicy) -> int:
             return policy.delay
 
 
-def due_at_ns(allocation: Allocation, policy: ReschedulePolicy) -> int:
+def due_at_ns(
+    allocation: Allocation, policy: ReschedulePolicy, in_present: InPresent
+) -> int:
     """Return when the failed allocation may be replaced."""
-    return failed_at_ns(allocation) + next_delay_ns(allocation, policy)
+    return in_present(failed_at_ns(allocation)) + next_delay_ns(allocation, policy)
 
 
-def completed_due_at_ns(allocation: Allocation, completed_ids: Container[str]) -> int:
+def completed_due_at_ns(
+    allocation: Allocation, completed_ids: Container[str], in_present: InPresent
+) -> int:
     """Return when an allocation that is complete but still wanted may be replaced.
 
     The result is 0, meaning at once, unless its predecessor is in `completed_ids` too. No
@@ -85,7 +92,7 @@ def completed_due_at_ns(allocation: Allocation, completed_ids: Container[str]) -
     """
     if allocation.previous_allocation not in completed_ids:
         return 0
-    return allocation.create_time + COMPLETED_AGAIN_NS
+    return in_present(allocation.create_time) + COMPLETED_AGAIN_NS
 
 
 def may_reschedule(allocation: Allocation, policy: ReschedulePolicy | None) -> bool:

@@ -189,7 +189,9 @@ def _classify_unknown(
         sets.away.append(allocation)
     elif policy is None or not may_reschedule(allocation, policy):
         sets.kept.append(allocation)
-    elif (due := due_at_ns(allocation, policy)) > inputs.now_ns + SOON_NS:
+    elif (
+        due := due_at_ns(allocation, policy, inputs.in_present)
+    ) > inputs.now_ns + SOON_NS:
         sets.kept.append(allocation)
         sets.retries_ns.append(due)
     else:
@@ -282,7 +284,7 @@ def _classify_failed(
     if is_blocked or policy is None or not may_reschedule(allocation, policy):
         sets.kept.append(allocation)
         return
-    due = due_at_ns(allocation, policy)
+    due = due_at_ns(allocation, policy, inputs.in_present)
     if due <= inputs.now_ns + SOON_NS or _has_follow_up_come(inputs, allocation):
         sets.now.append(allocation)
         return

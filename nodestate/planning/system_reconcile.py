@@ -96,7 +96,7 @@ def reconcile_system(
                 continue
             previous = places.ended.get((key, name))
             if previous is not None and previous.id in completed_ids:
-                due = completed_due_at_ns(previous, completed_ids)
+                due = completed_due_at_ns(previous, completed_ids, inputs.in_present)
                 if due > inputs.now_ns:
                     found.retry_by(due)
                     continue

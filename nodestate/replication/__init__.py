@@ -2,7 +2,8 @@
 
 `replica` owns the journal, the connections, the engine of `raft`, and the state that committed
 entries are applied to. `proposer` appends commands; `leader_calls` carries the requests between
-servers that never enter the log. `cluster_time` keeps the time that commands are stamped with.
+servers that never enter the log. `cluster_time` keeps the time that commands are stamped with,
+and `watched_time` the last time that a leader has seen.
 `backups` saves snapshots on a schedule, and `rescue` when the journal's files are lost.
 `keyring` spreads the keys that encrypt variables, and `sealed_keys` seals them for backups.
 

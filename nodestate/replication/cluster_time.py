@@ -16,13 +16,15 @@ from typing import Final, NamedTuple
 import msgspec
 import structlog
 
-from nodestate.clock import Clock
+from nodestate.clock import Clock, wait_or_set
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.model.clock_steps import Sighting
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.ports import Metrics, Spawner
 from nodestate.replication.leader_calls import CLOCK
 from nodestate.replication.replica import Replica
+from nodestate.replication.watched_time import WatchedTime
 
 POLL_S: Final = 1.0
 FIRST_POLL_S: Final = 0.1
@@ -37,6 +39,7 @@ STAMP_ERROR_NS_MAX: Final = 30 * NANOSECONDS
 """If the time is corrected by more than this, commands that were stamped before are refused."""
 
 TIME_CORRECTED: Final = "this server's time was corrected during the request: try again"
+CLOCKS_UNREAD: Final = "no majority of the servers has told its time"
 
 
 class ClusterClock:
@@ -141,11 +144,13 @@ class _Answer(msgspec.Struct, frozen=True, array_like=True):
 
     `wall_ns` is its machine's clock. `cluster_ns` is the cluster's time, or `None` if the server
     does not know it yet. Only in that case is `logged_ns` set, to the last timestamp in its log.
+    `watched` is the newest sighting of a leader that the server knows of.
     """
 
     wall_ns: int
     cluster_ns: int | None
     logged_ns: int
+    watched: Sighting | None = None
 
 
 _ANSWER: Final = msgspec.msgpack.Decoder(_Answer)
@@ -182,11 +187,25 @@ class Timekeeper:
         self._offset_ns: int | None = None
         self._tied_since_s = math.inf
         self._is_off = False
+        self._has_read = asyncio.Event()
+        self.watched = WatchedTime(
+            clock,
+            replica,
+            ask_majority=self._read_majority,
+            last_command=lambda: replica.last_command(
+                before_term=replica.status().term
+            ),
+        )
         replica.peer_requests.plain_answers[CLOCK] = self._answer
         metrics.gauge(
             "nodestate_replication_clock_offset_seconds",
             "How far this server's wall clock is ahead of the cluster's time.",
             lambda: round(self._ahead_ns() / NANOSECONDS, 3),
+        )
+        metrics.gauge(
+            "nodestate_replication_clock_step_seconds",
+            "A step of the cluster's time that no leader has logged yet; 0 without one.",
+            lambda: round(self.watched.unlogged_ns() / NANOSECONDS),
         )
 
     async def run(self) -> None:
@@ -196,9 +215,7 @@ class Timekeeper:
         """
         while True:
             self._adjust()
-            for peer_id in self._voters():
-                if self._replica.peers.is_connected(peer_id):
-                    self._spawner.spawn(self._read(peer_id), name="read a clock")
+            self._poll()
             rest_s = POLL_S if self._clock.is_set() else FIRST_POLL_S
             await self._replica.wait_for_change(rest_s)
 
@@ -220,14 +237,31 @@ class Timekeeper:
         return () if engine is None else engine.configuration().voters()
 
     def _answer(self) -> bytes:
-        wall_ns = self._clock.own.now_ns()
-        if self._offset_ns is None:
-            answer = _Answer(
-                wall_ns, cluster_ns=None, logged_ns=self._replica.last_stamp_ns()
-            )
-        else:
-            answer = _Answer(wall_ns, cluster_ns=self._clock.now_ns(), logged_ns=0)
+        is_set = self._offset_ns is not None
+        answer = _Answer(
+            wall_ns=self._clock.own.now_ns(),
+            cluster_ns=self._clock.now_ns() if is_set else None,
+            logged_ns=0 if is_set else self._replica.last_stamp_ns(),
+            watched=self.watched.noted,
+        )
         return msgspec.msgpack.encode(answer)
+
+    async def _read_majority(self) -> None:
+        """Wait for new readings of a majority's clocks; raises `NoLeaderError` if none come."""
+        began_s = self._clock.monotonic_s()
+        self._poll()
+        while self._clock.monotonic_s() < began_s + READING_S_MAX:
+            self._has_read = has_read = asyncio.Event()
+            new = [one for one in self._readings.values() if one.asked_s >= began_s]
+            if len(new) >= len(self._voters()) // 2:  # this server makes the majority
+                return
+            await wait_or_set(has_read, self._clock, POLL_S)
+        raise NoLeaderError(CLOCKS_UNREAD)
+
+    def _poll(self) -> None:
+        for peer_id in self._voters():
+            if self._replica.peers.is_connected(peer_id):
+                self._spawner.spawn(self._read(peer_id), name="read a clock")
 
     async def _read(self, peer_id: str) -> None:
         """Ask a peer for its time, store the reading, and adjust the cluster's time.
@@ -246,7 +280,9 @@ class Timekeeper:
         cluster_ns = answer.cluster_ns
         cluster = None if cluster_ns is None else self._span(cluster_ns, asked_s)
         self._readings[peer_id] = _Reading(asked_s, wall, cluster, answer.logged_ns)
+        self.watched.note(answer.watched)
         self._adjust()
+        self._has_read.set()
 
     def _span(self, time_ns: int, asked_s: float) -> Span:
         """Return the span of a clock that was read between `asked_s` and now."""

@@ -25,6 +25,7 @@ from nodestate.fsm.state import State
 from nodestate.history import copying
 from nodestate.history.recorder import HISTORY_KEY, History
 from nodestate.interfaces import LeadershipStatus, Recovery, Role, ServerAddress
+from nodestate.model.clock_steps import Sighting
 from nodestate.model.command import AskOfMember, CollectGarbage, FinishRestore
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin
@@ -766,21 +767,27 @@ class Replica:
         return self._agreement.latest()
 
     def last_stamp_ns(self) -> int:
-        """Return the timestamp of the last command in the log here, committed or not.
+        """Return the timestamp of the last command in the log here, committed or not; else 0."""
+        last = self.last_command(before_term=math.inf)
+        return 0 if last is None else last.at_ns
 
-        Returns 0 if there is no command among the last `STAMP_SEARCH_ENTRIES_MAX` entries.
+    def last_command(self, *, before_term: float) -> Sighting | None:
+        """Return the index and the timestamp of the last command of an earlier term.
+
+        Only the last `STAMP_SEARCH_ENTRIES_MAX` entries are searched.
         """
         journal = self._journal
         if journal is None:
-            return 0
+            return None
         indexes = range(journal.last_index(), journal.base_index(), -1)
         for index in indexes[:STAMP_SEARCH_ENTRIES_MAX]:
             # An entry that cannot be decoded stops the server only once it is committed.
             with suppress(JournalError):
-                body = entries.decode_body(journal.entry(index).body)
-                if isinstance(body, Envelope):
-                    return body.command.at_ns
-        return 0
+                entry = journal.entry(index)
+                body = entries.decode_body(entry.body)
+                if isinstance(body, Envelope) and entry.term < before_term:
+                    return Sighting(index, body.command.at_ns)
+        return None
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Register a callback for each change of role, term, leader or readiness to lead."""

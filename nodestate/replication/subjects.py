@@ -8,6 +8,7 @@ from typing import Any, Final
 from nodestate.errors import JournalError
 from nodestate.fsm.state import State
 from nodestate.model import command as commands
+from nodestate.model.clock_steps import format_step
 from nodestate.model.node import NodeKey
 from nodestate.raft import entries
 
@@ -193,6 +194,10 @@ def _subjects_in(command: commands.Command) -> list[_Subject]:
     return subjects
 
 
+def _of_step(command: commands.StepClock) -> list[_Subject]:
+    return _names(format_step(command.at_ns - command.before_ns))
+
+
 def _in_reports(command: commands.ReportAllocations) -> list[_Subject]:
     nodes = _nodes(*(report.key for report in command.reports))
     ids = (one.id for report in command.reports for one in report.allocations)
@@ -229,6 +234,7 @@ def _in_tokens(command: commands.UpsertTokens) -> list[_Subject]:
 
 
 _FURTHER: Final[dict[type, Callable[[Any], list[_Subject]]]] = {
+    commands.StepClock: _of_step,
     # Nodes
     commands.AdmitAgents: lambda c: _nodes(*c.secrets_sha256),
     commands.SuspectNodes: lambda c: _nodes(*c.heard),

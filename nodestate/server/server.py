@@ -208,6 +208,9 @@ class Server:
             metrics=metrics,
             logger=self._logger,
         )
+        watched_time = self._timekeeper.watched
+        if history is not None:
+            history.watched_now_ns = watched_time.now_ns
         proposer = LogProposer(
             self.replica, config=config, clock=clock, ids=ids, metrics=metrics
         )
@@ -222,6 +225,7 @@ class Server:
             metrics=metrics,
             logger=self._logger,
             keyring=self.replica.keyring,
+            watched_time=watched_time,
             known_version=self.replica.peers.known_version,
             read_file=self._disk.read_file,
             node_order=parts.node_order,
@@ -263,6 +267,7 @@ class Server:
             logs=logs,
             agents=router,
             clock_warning=self._timekeeper.warning,
+            watched_now_ns=watched_time.now_ns,
             injected_faults=parts.injected_faults,
             has_key_file=parts.has_key_file,
             is_local=parts.is_local,

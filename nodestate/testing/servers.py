@@ -22,6 +22,7 @@ from nodestate.local.faults import (
     KILL,
     LEADER,
     PAUSE,
+    SKEW_CLOCK,
     WIPE,
     ServerFault,
     check_size,
@@ -36,6 +37,7 @@ from nodestate.local.members import (
     ask_members,
     objection_to_wipe,
     until_agreed,
+    until_time_follows,
 )
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import ServerProcess, StartDeadline
@@ -177,7 +179,12 @@ class Servers:
             process.wipe()
             self._start_unless_killed(fault.server)
         self._obey(fault.server)
+        await self._follow_clocks(fault)
         return fault
+
+    async def _follow_clocks(self, changed: ServerFault) -> None:
+        if changed.kind == SKEW_CLOCK:
+            await until_time_follows(list(self._direct.values()), self._faults_now())
 
     async def _aimed(self, wanted: ServerFault) -> ServerFault:
         check_size(wanted.kind, len(self._names))
@@ -204,7 +211,10 @@ class Servers:
             raise UnsafeWipeError(objection)
 
     async def end(self, fault: ServerFault) -> None:
-        """Undo a fault that `begin` has returned, without waiting; safe to call twice."""
+        """Undo a fault that `begin` has returned; safe to call twice.
+
+        This waits for no server, but for the cluster's time to follow a clock.
+        """
         # Compare by identity: two nested blocks may have equal faults, and each ends only its own.
         if not any(one is fault for one in self.faults):
             return
@@ -223,6 +233,7 @@ class Servers:
             if has_recovered or fault.kind == KILL:
                 self._start_unless_killed(fault.server)
         self._obey(fault.server)
+        await self._follow_clocks(fault)
 
     async def heal(self) -> None:
         """End all faults, start all servers, and add those that were removed from the cluster."""

@@ -25,7 +25,7 @@ MIDNIGHT = "2023-11-15T00:00:00+01:00 (46m40s from now)"
 @pytest.fixture
 async def api():
     async with running_api() as api:
-        api.clock.suspend((NOW_NS - api.clock.now_ns()) / NANOSECONDS + 0.5)
+        api.clock.set_ahead((NOW_NS - api.clock.now_ns()) / NANOSECONDS + 0.5)
         yield api
 
 

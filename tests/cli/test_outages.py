@@ -23,12 +23,12 @@ async def run(api):
     await add("a", IDS[0], Status="down")
     await add("old", IDS[2])
     await api.put(f"/v1/node/{IDS[2]}/hold/ada", {"Reason": "=disks"})
-    api.clock.suspend(76)
+    api.clock.set_ahead(76)
     await api.put(f"/v1/node/{IDS[0]}/purge")
     await add("a", IDS[1], Status="down")
     await api.put("/v1/nodes/heartbeat", {"Down": ["old"]})
     await add("b", IDS[2])
-    api.clock.suspend(5)
+    api.clock.set_ahead(5)
     return partial(run_at, f"127.0.0.1:{api.port}", clock=api.clock)
 
 
@@ -76,7 +76,7 @@ async def test_an_unknown_name_is_an_error_and_not_a_node_without_outages(run):
 
 async def test_an_outage_from_before_a_restore_has_an_unknown_start(api, run):
     await restore(api, snapshot_of(api.replica.state()), "?force=true")
-    api.clock.suspend(3)
+    api.clock.set_ahead(3)
 
     assert cells((await run("node outages b")).out)[1].endswith(
         "unknown|ongoing|at least 3s|=disks|<none>|reported"

@@ -16,13 +16,14 @@ from dataclasses import replace
 import msgspec
 
 from nodestate.fsm.state import ALLOCATIONS
-from nodestate.model.command import ApplyPlan
+from nodestate.model.command import ApplyPlan, StepClock
 from nodestate.model.node_id import node_key
 from tests.compat.comparison import Expected, compare, parse_time_ns
 from tests.compat.mapping import IndexMap
 from tests.compat.normal import TIMES, differences
 from tests.compat.player import agent_request, read_steps, recorded_answer, wait_s
 from tests.compat.work import ALPHA, BETA, REGISTERED
+from tests.fakes import START_NS
 from tests.real_server import Answer
 from tests.server.api.streaming import streaming
 
@@ -100,7 +101,11 @@ class RolloutPlayer:
         first_ns = min(
             map(int, re.findall(r'"CreateTime": (\d+)', json.dumps(self._steps)))
         )
-        clock.suspend((first_ns - clock.now_ns()) / 1e9)
+        clock.set_ahead((first_ns - clock.now_ns()) / 1e9)
+        now_ns = clock.now_ns()
+        self._api.replica.apply(
+            StepClock(at_ns=now_ns, before_index=0, before_ns=START_NS)
+        )
         work = read_steps("04-work")
         for node_id in (ALPHA, BETA):
             step = work[REGISTERED[node_id]]

@@ -19,7 +19,7 @@ VECTORS = read_steps("11-plans-and-cron")[1:32]
 
 
 def set_clock(api, now_ns=RECORDED_NS):
-    api.clock.suspend((now_ns - api.clock.now_ns()) / 1e9)
+    api.clock.set_ahead((now_ns - api.clock.now_ns()) / 1e9)
 
 
 async def test_each_cron_spec_has_the_recorded_launch_or_error():

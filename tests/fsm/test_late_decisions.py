@@ -337,8 +337,8 @@ def test_a_decision_from_before_a_restore_is_refused_whatever_version_was_restor
     restored_index = cluster.index
     late = closing(cluster, restored_index - 1)
 
-    assert machine.check(cluster.state, late) == machine.DECIDED_BEFORE_RESTORE
-    assert cluster.apply(late) == machine.DECIDED_BEFORE_RESTORE
+    assert machine.check(cluster.state, late) == machine.VOID_DECISION
+    assert cluster.apply(late) == machine.VOID_DECISION
     assert node_of(cluster).scheduling_eligibility == "eligible"
     assert machine.check(cluster.state, closing(cluster, restored_index)) is None
     assert cluster.accept(closing(cluster, restored_index)).index

@@ -3,18 +3,20 @@
 Drawing a sequence takes far longer than applying it, so each serves several properties.
 """
 
+import math
 import os
 import subprocess
 import sys
 from itertools import count
 from pathlib import Path
 from typing import get_args
+from unittest.mock import patch
 
 import msgspec
 import pytest
 from hypothesis import HealthCheck, Phase, find, given, settings, strategies as st
 
-from nodestate.fsm import machine
+from nodestate.fsm import machine, restores
 from nodestate.fsm.state import EVALUATIONS, NODES
 from nodestate.model.command import (
     AdmitAgents,
@@ -27,7 +29,8 @@ from nodestate.model.command import (
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Accepted
-from nodestate.model.versions import EXTERNAL_NODES_VERSION
+from nodestate.model.settings import CLOCK
+from nodestate.model.versions import CLOCK_STEPS_VERSION, EXTERNAL_NODES_VERSION
 from nodestate.planning.drains import drain_commands, plan_drains
 from tests.build import new_state
 from tests.fsm.images import decode_state, encode_state
@@ -118,8 +121,13 @@ def test_a_reloaded_state_applies_later_entries_like_the_original(
     state = apply_all(worked_state(version), applying)
     decoded, loaded = decode_state(encode_state(state)), load(pieces_of(state))
     assert pieces_of(loaded) == pieces_of(state)
-    restored = apply_all(new_state(version=version), restoring(state), first_index=100)
+    with patch.object(restores, "STEP_NS_MIN", math.inf):  # the backup's age is no step
+        restored = apply_all(
+            new_state(version=version), restoring(state), first_index=100
+        )
     expected = apply_all(worked_state(version), applying)
+    if version >= CLOCK_STEPS_VERSION:
+        expected.settings.pop(CLOCK, None)
     expected.indexes = dict(restored.indexes)
     set_offset(expected, max(restored.indexes.values()))
 

@@ -38,6 +38,7 @@ class Kept:
             logger=logger_into(self.logs),
         )
         self.history.cluster_id = cluster_id
+        self.history.watched_now_ns = self.clock.now_ns
         self.commands, self.nodes_at, self._tasks = [], {0: {}}, []
 
     @property

@@ -17,11 +17,11 @@ from nodestate.history import chunks, recorder
 from nodestate.history.kinds import KINDS
 from nodestate.history.patches import WHOLE_EVERY, Undoing
 from nodestate.history.reading import Wanted, When, reading
-from nodestate.model.command import Rekeyed, RekeyVariables, RotateRootKey
+from nodestate.model.command import Rekeyed, RekeyVariables, RotateRootKey, StepClock
 from nodestate.model.secrets import holds_secrets
 from nodestate.watches.event_buffer import Attribution
 from tests.build import key, new_state
-from tests.fakes import FakeClock, settle
+from tests.fakes import settle
 from tests.fsm.entries import START_NS, drain, eligibility, register, registration
 from tests.fsm.pooling import put_variable
 from tests.fsm.saving import restoring
@@ -508,17 +508,31 @@ async def test_by_default_a_whole_quarter_is_kept(start):
     assert await kept.indexes() == written
 
 
-async def test_a_start_with_a_clock_that_is_years_ahead_drops_nothing(start):
-    before = start()
-    await before.write(2)
-    await before.stop()
-    clock = FakeClock()
-    clock.suspend(1000 * DAY_S)
+async def test_nothing_expires_until_a_leader_has_seen_the_time(start):
+    kept = start()
+    await kept.write(2)
+    kept.history.watched_now_ns = lambda: None
 
-    kept = start(snapshot=before.commands, clock=clock)
+    kept.clock.set_ahead(1000 * DAY_S)
     await kept.rest()
 
     await kept.check_from(1)
+
+
+async def test_a_step_of_the_time_adds_nothing_to_the_historys_age(start):
+    kept = start(history_age_s_max=DAY_S)
+    await kept.write(2)
+    before = {"before_index": kept.index, "before_ns": kept.clock.now_ns()}
+    kept.clock.suspend(1000 * DAY_S)
+    kept.apply(StepClock(at_ns=kept.clock.now_ns(), **before))
+
+    kept.clock.pause(0.9 * DAY_S)
+    await kept.rest()
+    assert (await kept.page()).begins.index == 0
+
+    kept.clock.pause(0.2 * DAY_S)
+    await kept.rest()
+    assert (await kept.page()).begins.index >= before["before_index"]
 
 
 # Secrets

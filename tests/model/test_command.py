@@ -211,6 +211,7 @@ COMMANDS = {
     "namespace.delete": c.DeleteNamespace(at_ns=1, name="n"),
     "evaluation.delete": c.DeleteEvaluations(at_ns=1, ids=("e",)),
     "member.ask": c.AskOfMember(at_ns=1, server_id="server1", asked="add"),
+    "clock.step": c.StepClock(at_ns=1, before_index=2, before_ns=3),
     "version.raise": c.RaiseVersion(at_ns=1, version=1),
     "setting.update": c.UpdateSetting(
         at_ns=1,

@@ -24,7 +24,11 @@ from nodestate.model.job import Disconnect, JobType, Lifecycle
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Refused
 from nodestate.model.text import Timestamp
-from nodestate.model.versions import RECONNECTED_WORK_VERSION, WHOLE_STOPS_VERSION
+from nodestate.model.versions import (
+    LATEST_VERSION,
+    RECONNECTED_WORK_VERSION,
+    WHOLE_STOPS_VERSION,
+)
 from nodestate.planning.disconnects import reconnect_losers
 from nodestate.planning.scheduling import Scheduling
 from tests import build
@@ -201,6 +205,13 @@ def test_the_reconcile_strategy_picks_original_or_replacement_after_a_reconnect(
     assert [one.id for one in losers] == [loser]
 
 
+def state_with(made, version=LATEST_VERSION):
+    """Return a state in which every allocation runs a job with the group `made`."""
+    state = build.new_state(version=version)
+    state.job_of = lambda _: build.job("web", made)
+    return state
+
+
 @pytest.mark.parametrize(
     ("fields", "of_group", "of_task", "expected_s"),
     [
@@ -236,7 +247,7 @@ def test_a_silent_agents_stop_time_includes_all_shutdown_delays_and_timeouts(
     made = replace(made, tasks=(replace(made.tasks[0], **of_task),))
     lost = allocation(modify_time=100 * SECOND_NS, **fields)
 
-    at_ns = stopped_by_agent_at_ns(lost, build.job("web", made), 1000 * SECOND_NS)
+    at_ns = stopped_by_agent_at_ns(state_with(made), lost, 1000 * SECOND_NS)
 
     assert at_ns == expected_s * SECOND_NS
 
@@ -266,7 +277,7 @@ def test_the_stop_time_has_a_kill_timeout_for_each_phase_of_stopping_tasks(
     slow = replace(made.tasks[0], kill_timeout=15 * SECOND_NS)
     made = replace(made, tasks=tuple(replace(slow, **one) for one in roles))
 
-    at_ns = stopped_by_agent_at_ns(allocation(), build.job("web", made), 0, version)
+    at_ns = stopped_by_agent_at_ns(state_with(made, version), allocation(), 0)
 
     assert at_ns == (60 + 15 * (turn_count if is_new else 1)) * SECOND_NS
 

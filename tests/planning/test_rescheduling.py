@@ -53,7 +53,7 @@ def test_an_agent_whose_clock_is_behind_skips_no_delay():
     states = {"a": TaskState(finished_at=Timestamp(NOW_NS - 7200 * SECOND_NS))}
     one = Allocation(task_states=states, create_time=NOW_NS, modify_time=NOW_NS + 1)
 
-    assert due_at_ns(one, ALWAYS) == NOW_NS + ALWAYS.delay
+    assert due_at_ns(one, ALWAYS, int) == NOW_NS + ALWAYS.delay
 
 
 @pytest.mark.parametrize("events", [(), ((1, (2**63 - 1) // SECOND_NS),)])
@@ -62,7 +62,7 @@ def test_a_reschedule_delay_is_capped_to_fit_64_bits(events):
     one = failure(*events)
 
     assert next_delay_ns(one, policy) == 2**63 - 1
-    assert due_at_ns(one, policy) < 2**64
+    assert due_at_ns(one, policy, int) < 2**64
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_reschedule_delays_follow_the_delay_function(policy, delays, delay_s):
     one = failure(*((1, delay) for delay in delays))
 
     assert next_delay_ns(one, policy) == delay_s * SECOND_NS
-    assert due_at_ns(one, policy) == NOW_NS + delay_s * SECOND_NS
+    assert due_at_ns(one, policy, int) == NOW_NS + delay_s * SECOND_NS
 
 
 @pytest.mark.parametrize(

@@ -318,14 +318,14 @@ def start(site, id_):
 
 def test_an_operator_can_start_a_replacement_whose_predecessors_stop_hangs():
     site = drained(**SINGLE, **CUT_OFF)
-    assert wait_end_ns(site.state, site.old.id) is None
+    assert wait_end_ns(site.state, site.old.id, site.now_ns) is None
 
     start(site, site.new.id)
 
     assert site.new.waits_for == site.wait_of(0)
     assert site.new.modify_index == site.old.modify_index == site.index
     assert site.new.alloc_modify_index == site.new.create_index
-    assert wait_end_ns(site.state, site.old.id) == 0
+    assert wait_end_ns(site.state, site.old.id, site.now_ns) == 0
     assert site.miss(1).lead().new.waits_for == site.wait_of(0)
 
 

@@ -26,6 +26,7 @@ from nodestate.model.job import (
 )
 from nodestate.model.node import DrainStrategy, Node, NodeKey, NodeStatus
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.reconcile import reconcile_generic
 from nodestate.planning.reconciled import Reconciled, ReconcilerInput
 from tests.build import SECOND_NS, key as key_of
@@ -141,6 +142,10 @@ class Work:
     )
     evaluations: dict[str, Evaluation] = field(default_factory=dict)
     now_ns: int = NOW_NS
+    version: int = LATEST_VERSION
+
+    def in_present(self, at_ns, _now_ns):
+        return at_ns
 
     def node(self, key):
         return self.nodes.get(key)

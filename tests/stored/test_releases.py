@@ -10,6 +10,7 @@ import re
 import sys
 import tarfile
 from contextlib import ExitStack, closing, contextmanager
+from datetime import datetime
 from functools import cache
 from pathlib import Path
 
@@ -51,6 +52,10 @@ RESTORE_CORRECTIONS = [
     # Children are counted anew, and a child that was registered again had lost its parent.
     (11, r"children\d-periodic\.JobSummary\.Children\."),
 ]
+MOVED_DEADLINE = re.compile(
+    r"(?P<record>.*?)\.(WaitUntil|TaskGroups\.\w+\.RequireProgressBy)"
+    r": '(?P<then>.*)' then, '(?P<now>.*)' now"
+)
 
 pytestmark = pytest.mark.slow
 each_release = pytest.mark.parametrize("folder", FOLDERS, ids=lambda one: one.name)
@@ -74,12 +79,29 @@ def serving(place):
         yield User(server.address)
 
 
+def without_the_step(lines):
+    """Leave out the deadlines that have moved, all alike, by the time that the data was stored."""
+    moved = [*filter(None, map(MOVED_DEADLINE.fullmatch, lines))]
+    shifts_s = {round(_seconds(one["now"]) - _seconds(one["then"])) for one in moved}
+    assert all(max(shifts_s) - 1 <= one > 0 for one in shifts_s), lines
+    indexes = tuple(f"{one['record']}.ModifyIndex: " for one in moved)
+    return [
+        line
+        for line in lines
+        if not (MOVED_DEADLINE.fullmatch(line) or line.startswith(indexes))
+    ]
+
+
+def _seconds(text):
+    return datetime.fromisoformat(text).timestamp()
+
+
 def assert_same(folder, then, now, corrections=CORRECTIONS):
     version = answers_of(folder)["version"]
     meant = [pattern for last, pattern in corrections if version <= last]
     found = [
         line
-        for line in differences(then, now)
+        for line in without_the_step([*differences(then, now)])
         if not any(re.search(pattern, line) for pattern in meant)
     ]
     assert not found, "\n".join(found[:20])

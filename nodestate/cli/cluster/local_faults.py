@@ -161,8 +161,8 @@ def _skew_clock(session: Session, server: _Server) -> None:
     """Give a server the wrong time of day.
 
     The majority hides one wrong clock, also the leader's: the cluster's time
-    moves only if a majority is wrong the same way. What expires meanwhile, such
-    as a token, stays expired.
+    moves only if a majority is wrong the same way. A hold or token whose end
+    is set meanwhile keeps that wrong end.
     """
     _inject(session, faults.SKEW_CLOCK, server)
 

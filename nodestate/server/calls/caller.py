@@ -155,6 +155,7 @@ class Backend:
     - `is_in_dispute` says whether no majority of servers has the same state.
     - `receive_snapshot` starts receiving a snapshot that a client uploads.
     - `clock_warning` returns a text that says how far this machine's clock is off, or "".
+    - `watched_now_ns` is `WatchedTime.now_ns`.
     - `injected_faults` returns the faults that the servers of a local cluster have now.
     - `has_key_file` says whether the operator has given a `backup.pub`, usable or not.
     - `is_local` says whether this server belongs to a local cluster that `nodestate up` runs.
@@ -178,12 +179,17 @@ class Backend:
     logger: FilteringBoundLogger
     agents: AgentRouter | None = None
     clock_warning: Callable[[], str] = lambda: ""
+    watched_now_ns: Callable[[], int | None] = lambda: None
     injected_faults: Callable[[], tuple[FaultShown, ...]] = tuple
     has_key_file: bool = False
     is_local: bool = False
     node_order: NodeOrder = shuffled
     history: History | None = None
     checkups: Checkups | None = None
+
+    def unstepped_now_ns(self) -> int:
+        """Return the time, without a step that is yet to be logged; for use with `in_present`."""
+        return self.watched_now_ns() or self.clock.now_ns()
 
     def __post_init__(self) -> None:
         self.started_s = self.clock.monotonic_s()

@@ -8,6 +8,7 @@ term ends. A state below `OLDEST_LIVE_VERSION` is raised first, so no service kn
   node may be silent. `suspicion` then marks the node unreachable, and `heartbeats` marks it down
   or doubted. `doubts` ends the wait for doubted nodes.
 - `external_heartbeats` runs the timers of external nodes, apart from all that.
+- `clock_steps` logs each step of the cluster's time, before any other decision.
 - `drainer` migrates allocations and completes drains.
 - `deployments` advances or fails deployments.
 - `launcher` creates the children of periodic jobs.
@@ -28,5 +29,5 @@ finds the nodes that make the scheduler's search raise.
 A service keeps nothing that the next leader needs, and may be cancelled at any point. Its
 commands are safe to propose twice, and are proposed for one term only, so a deposed leader
 never forwards them to its successor. Except for heartbeats and verdicts on silence, they carry a
-`decided_index`, so that none outlasts a restore.
+`decided_index`, so that none outlasts a restore or a step of the time.
 """

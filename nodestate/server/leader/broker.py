@@ -158,6 +158,12 @@ class EvaluationBroker:
             self._parked = kept
             self._admit(self._evaluations[holder])
 
+    def drop_scheduled(self) -> None:
+        """Forget the evaluations that wait for their `wait_until`, which may have moved."""
+        for *_, eval_id in self._scheduled:
+            del self._evaluations[eval_id]
+        self._scheduled = []
+
     def _park(self, evaluation: Evaluation, delay_s: float) -> None:
         due_s = self._clock.monotonic_s() + delay_s
         heapq.heappush(self._parked, (due_s, evaluation.create_index, evaluation.id))

@@ -5,7 +5,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, override
 
-from nodestate.fsm.state import NODES
+from nodestate.fsm.state import NODES, SETTINGS
 from nodestate.model.command import SERVER, ExpireConditions
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
@@ -25,13 +25,15 @@ class ConditionExpiry(LeaderService):
     """
 
     name = "conditions"
-    tables: tuple[str, ...] = (NODES,)
+    tables: tuple[str, ...] = (
+        NODES,
+        SETTINGS,
+    )  # the settings have the steps of the time
 
     @override
     async def look(self) -> float | None:
         term = self._term
-        # A clock that jumps ahead must not make the whole fleet's conditions unknown.
-        now_ns = self.trusted_now_ns()
+        now_ns = self._term.clock.now_ns()
         open_ends = (
             (until_ns, key)
             for until_ns, key in term.view.state().condition_ends

@@ -37,7 +37,6 @@ class DeploymentWatcher(LeaderService):
     def __init__(self, term: LeaderTerm, heartbeats: Heartbeats) -> None:
         super().__init__(term)
         self._awaits_heartbeat = heartbeats.awaits_heartbeat
-        self._is_idle = True
 
     @override
     def watched_tables(self) -> tuple[str, ...]:
@@ -49,13 +48,10 @@ class DeploymentWatcher(LeaderService):
     async def look(self) -> float | None:
         clock = self._term.clock
         state = self._term.view.state()
-        if self._is_idle:
-            self.trust_clock()  # new deadlines are set by the clock as it is now
-        self._is_idle = not state.active_deployment_ids
-        if self._is_idle:
+        if not state.active_deployment_ids:
             return IDLE_S_MAX
         began_s = clock.monotonic_s()
-        now_ns = self.trusted_now_ns()
+        now_ns = self._term.clock.now_ns()
         work = plan_deployments(state, now_ns, self._guard, self._awaits_heartbeat)
         due = await in_slices(work, clock)
         took_s = clock.monotonic_s() - began_s
@@ -69,14 +65,14 @@ class DeploymentWatcher(LeaderService):
             return 0.0
         if due.next_deadline_ns is None:
             return IDLE_S_MAX
-        left_ns = max(0, due.next_deadline_ns - self.trusted_now_ns())
+        left_ns = max(0, due.next_deadline_ns - self._term.clock.now_ns())
         return min(IDLE_S_MAX, left_ns / NANOSECONDS)
 
     async def _advance(self, ids: Sequence[str]) -> bool:
         """Propose these deployments' next steps; say whether the command was accepted."""
         term = self._term
         command = AdvanceDeployments(
-            at_ns=self.trusted_now_ns(),
+            at_ns=self._term.clock.now_ns(),
             asked_by=SERVER,
             ids=tuple(ids),
             seed=term.ids.new_seed(),

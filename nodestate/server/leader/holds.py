@@ -5,7 +5,8 @@ from functools import partial
 from typing import Final, override
 
 from nodestate.clock import in_slices
-from nodestate.fsm.state import NODES
+from nodestate.fsm.state import NODES, SETTINGS
+from nodestate.model.clock_steps import Sighting
 from nodestate.model.command import SERVER, EndHolds
 from nodestate.model.node import Hold, NodeKey
 from nodestate.model.outcome import Accepted
@@ -27,24 +28,28 @@ class HoldExpiry(LeaderService):
     """
 
     name = "holds"
-    tables: tuple[str, ...] = (NODES,)
+    tables: tuple[str, ...] = (
+        NODES,
+        SETTINGS,
+    )  # the settings have the steps of the time
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
-        self._began_ns = term.clock.now_ns()
+        self._began = Sighting(term.view.applied_index(), term.clock.now_ns())
+        """The start of this term, or the last step of the cluster's time if that is later."""
 
     @override
     async def look(self) -> float | None:
         term = self._term
-        # A clock that jumps ahead must not end a hold early: the node would take work again
-        # while it is still under maintenance.
-        now_ns = self.trusted_now_ns()
+        for step in term.view.state().clock_steps[-1:]:
+            self._began = max(self._began, Sighting(step.index, step.after_ns))
+        now_ns = self._term.clock.now_ns()
         due, next_end_ns = await in_slices(self._find_due(now_ns), term.clock)
         if due:
             end = partial(self._end, now_ns)
             return 0.0 if await self._guard.each(due, of_node, end) else None
         self._guard.end_retries()
-        left_s = (next_end_ns - self.trusted_now_ns()) / NANOSECONDS
+        left_s = (next_end_ns - self._term.clock.now_ns()) / NANOSECONDS
         await term.clock.sleep(max(0.0, min(REST_S, left_s)))
         return max(0.0, left_s - REST_S)
 
@@ -76,11 +81,10 @@ class HoldExpiry(LeaderService):
         """Return when the hold ends, which is normally its `until`.
 
         The hold of a node that has shut down (`hold.wait`) also lasts for a grace period from
-        the start of this term. The servers may have been off too, and the node needs time to
-        boot.
+        `_began`. The servers may have been off too, and the node needs time to boot.
         """
         grace_ns = round(self._term.config.failover_heartbeat_ttl_s * NANOSECONDS)
-        earliest_ns = self._began_ns + min(hold.wait, grace_ns) if hold.wait else 0
+        earliest_ns = self._began.at_ns + min(hold.wait, grace_ns) if hold.wait else 0
         return max(hold.until.ns, earliest_ns)
 
     async def _end(self, now_ns: int, keys: Sequence[NodeKey]) -> bool:

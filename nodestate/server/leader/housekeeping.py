@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX, NO_JOB, expired_accessors
 from nodestate.clock import Backoff, in_slices, wait_or_set
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
-from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
+from nodestate.fsm.machine import VOID_DECISION
 from nodestate.fsm.requests import KEY_AGE_NS, expired_keys_index, latest_key
 from nodestate.fsm.restores import StagedRestore
 from nodestate.fsm.state import (
@@ -28,6 +28,7 @@ from nodestate.fsm.state import (
     SETTINGS,
     State,
 )
+from nodestate.model.clock_steps import certain_now_ns
 from nodestate.model.command import (
     SERVER,
     AbandonRestore,
@@ -214,7 +215,7 @@ class GarbageCollector(LeaderService):
             began_s = clock.monotonic_s()
             state = self._term.view.state()
             read_index = self._term.view.applied_index()
-            now_ns = self.trusted_now_ns()
+            now_ns = self._term.clock.now_ns()
             work = plan_garbage(state, now_ns, ages, guard=self._guard, sweep=sweep)
             command = await in_slices(work, clock)
             if command is None:
@@ -249,7 +250,7 @@ class GarbageCollector(LeaderService):
         }
         command = replace(batch, **fields)
         outcome = await self._term.propose_decision(command, read_index)
-        if outcome == DECIDED_BEFORE_RESTORE:
+        if outcome == VOID_DECISION:
             return False
         if isinstance(outcome, Refused):
             self._logger.error("garbage collection refused", reason=outcome.reason)
@@ -317,11 +318,14 @@ class TokenExpiry(LeaderService):
 
     async def _remove_some(self) -> bool:
         """Remove one batch of expired tokens; say whether to try another batch."""
-        now_ns = self.trusted_now_ns()
+        now_ns = self._term.clock.now_ns()
         guard = self._guard
         # Ask for enough tokens to fill a batch after those that are set aside are left out.
         limit = EXPIRED_PER_ENTRY_MAX + len(guard.subjects)
-        found = expired_accessors(self._term.view.state(), now_ns, limit)
+        state = self._term.view.state()
+        found = expired_accessors(
+            state, certain_now_ns(state.clock_steps, now_ns), limit
+        )
         due = [id_ for id_ in found if not guard.skips((ACL_TOKENS, id_))]
         if not due:
             return False

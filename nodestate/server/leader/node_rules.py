@@ -1,24 +1,23 @@
 """Takes the steps of node rules: closes nodes, dispatches their repair, and opens them."""
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Final, override
 
 from msgspec.structs import replace
 
 from nodestate.clock import Pace, in_slices
-from nodestate.fsm.state import JOBS, NODES, State
+from nodestate.fsm.state import JOBS, NODES, SETTINGS, State
 from nodestate.fsm.tables import Change
 from nodestate.languages.query.filters import records_per_step
 from nodestate.model.command import SetRuleStanding, TakeRuleStep
-from nodestate.model.node import Condition, NodeKey
+from nodestate.model.node import NodeKey
 from nodestate.model.node_id import hyphenated
 from nodestate.model.node_rule import NodeRule, Step
 from nodestate.model.outcome import Accepted
 from nodestate.model.steps import Steps
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.guard import Guard
 from nodestate.planning.node_rules import (
     has_work,
     judge_rule,
@@ -46,8 +45,6 @@ REST_S_MIN: Final = 0.05
 REST_S_MAX: Final = 0.25
 REST_SHARE: Final = 20
 """The pause after a pass that wrote nothing, as a multiple of its duration."""
-SKEW_NS_MAX: Final = 2 * NANOSECONDS
-"""How far a condition's `since` may be from the leader's time, and still be believed."""
 
 
 @dataclass(slots=True)
@@ -64,60 +61,21 @@ class _Matches:
     keys: set[NodeKey] = field(default_factory=set)
 
 
-class _NodeMemory(StateObserver):
-    """Caches which nodes match each rule, and when conditions changed by the leader's clock."""
-
-    def __init__(self, guard: Guard, now_ns: Callable[[], int]) -> None:
-        super().__init__(guard)
-        self._now_ns = now_ns
+class _MatchCache(StateObserver):
+    """Caches which nodes match each rule."""
 
     @override
     def _forget(self) -> None:
         self._changed: set[NodeKey] = set()
         self._matches: dict[str, _Matches] = {}
-        self._seen_ns: dict[tuple[NodeKey, str, int], int] = {}
-        """When this leader saw a condition change, if the condition's `since` is too far off.
-
-        The key is the node, the condition's name, and its `since` in ns.
-        """
 
     @override
     def _note(self, state: State, change: Change) -> None:
-        table, key, before, after = change
+        table, key, _, after = change
         if table == RULES and after is None:
             self._matches.pop(key, None)
-        if not is_of_ordinary_node(change):
-            return
-        self._changed.add(key)
-        if before is None or (after and after.conditions is before.conditions):
-            return
-        old = {(key, *one) for one in _stamps(before.conditions)}
-        new = {(key, *one) for one in _stamps(after and after.conditions)}
-        for stamp in old - new:
-            self._seen_ns.pop(stamp, None)
-        for stamp in new - old:
-            _, _, since_ns = stamp
-            now_ns = self._now_ns()
-            if abs(since_ns - now_ns) > SKEW_NS_MAX:
-                self._seen_ns[stamp] = now_ns
-
-    def since_ns(self, key: NodeKey, condition: Condition) -> int:
-        """Return when the condition's status changed, by this leader's clock.
-
-        That is `condition.since`, or the time when this leader saw the change if the two differ
-        by more than `SKEW_NS_MAX`. An earlier change, which this leader did not see, keeps its
-        `since` unless that is more than `SKEW_NS_MAX` in the future; then it counts from now.
-
-        `since` is by the clock of the server that took the report. A clock that is behind would
-        cut short the rule's `For`, and a clock that is ahead would keep a node closed.
-        """
-        stamp = (key, condition.name, condition.since.ns)
-        now_ns = self._now_ns()
-        since_ns = self._seen_ns.get(stamp, condition.since.ns)
-        if since_ns > now_ns + SKEW_NS_MAX:
-            self._seen_ns[stamp] = now_ns
-            return now_ns
-        return since_ns
+        if is_of_ordinary_node(change):
+            self._changed.add(key)
 
     def matching(self, view: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
         """Return the keys of the nodes that pass a rule's filter, testing only changed nodes.
@@ -161,10 +119,6 @@ class _NodeMemory(StateObserver):
                 del self._matches[name]
 
 
-def _stamps(conditions: dict[str, Condition] | None) -> list[tuple[str, int]]:
-    return [(name, one.since.ns) for name, one in (conditions or {}).items()]
-
-
 @dataclass(slots=True)
 class _Pass:
     """What one pass over the rules has found and done."""
@@ -188,16 +142,16 @@ class RuleKeeper(LeaderService):
     def __init__(self, term: LeaderTerm, drains: RuleDrains) -> None:
         super().__init__(term)
         self._drains = drains
-        self._memory = _NodeMemory(self._guard, self.trusted_now_ns)
+        self._cache = _MatchCache(self._guard)
 
     @override
     def clean_up(self) -> None:
-        self._memory.close()
+        self._cache.close()
 
     @override
     def watched_tables(self) -> tuple[str, ...]:
         state = self._term.view.state()
-        tables = [RULES]
+        tables = [RULES, SETTINGS]
         if state.node_rules:
             tables += NODES, State.rule_cases.name, State.rule_budgets.name
         if state.rule_cases and any(one.dispatch for one in state.node_rules.values()):
@@ -209,9 +163,9 @@ class RuleKeeper(LeaderService):
         view = self._term.view
         clock = self._term.clock
         began_s = clock.monotonic_s()
-        done = _Pass(self.trusted_now_ns() + round(IDLE_S_MAX * NANOSECONDS))
+        done = _Pass(self._term.clock.now_ns() + round(IDLE_S_MAX * NANOSECONDS))
         if not view.state().node_rules:
-            self._memory.close()  # without rules, no write should pay for the cache
+            self._cache.close()  # without rules, no write should pay for the cache
             self._drains.want([])
             return IDLE_S_MAX
         pace = Pace(clock)
@@ -237,7 +191,7 @@ class RuleKeeper(LeaderService):
 
     def _left_s(self, done: _Pass) -> float:
         """Return the seconds until a rule has to be judged again, even if nothing changes."""
-        return max(0, done.due_ns - self.trusted_now_ns()) / NANOSECONDS
+        return max(0, done.due_ns - self._term.clock.now_ns()) / NANOSECONDS
 
     async def _act(self, name: str, done: _Pass) -> None:
         """Judge one rule, and propose to suspend or reactivate it if due, or else its next steps.
@@ -247,21 +201,20 @@ class RuleKeeper(LeaderService):
         proposals and the time at which to judge again.
         """
         term = self._term
-        memory = self._memory
         state = term.view.state()
         rule = state.node_rules.get(name)
         is_idle = rule is None or not await in_slices(has_work(state, rule), term.clock)
         # Read again: the rule may have changed between two slices.
         state = term.view.state()
-        memory.catch_up(state)
+        self._cache.catch_up(state)
         rule = state.node_rules.get(name)
         if rule is None or is_idle:
             return
         began_s = term.clock.monotonic_s()
         view = pinned(state)
-        now_ns = self.trusted_now_ns()
-        matching = await in_slices(memory.matching(view, rule), term.clock)
-        work = judge_rule(view, rule, matching, now_ns, memory.since_ns, self._guard)
+        now_ns = self._term.clock.now_ns()
+        matching = await in_slices(self._cache.matching(view, rule), term.clock)
+        work = judge_rule(view, rule, matching, now_ns, self._guard)
         plan = await in_slices(work, term.clock)
         if plan.due_ns:
             done.due_ns = min(done.due_ns, plan.due_ns)

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nodestate.clock import Pace, give_way, in_slices
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.clock_steps import break_index
 from nodestate.fsm.machine import SLICED_EVENTS_MIN
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS, State
 from nodestate.model.allocation import DISK_CANNOT_FOLLOW
@@ -124,6 +125,11 @@ class _StaleError(Exception):
     """The evaluation changed, or a snapshot was restored, while a worker was processing it."""
 
 
+def _epoch_of(state: State) -> tuple[int, int]:
+    """Return a value that changes with each restore, and with each step of the cluster's time."""
+    return state.generation, break_index(state)
+
+
 def _is_open(evaluation: Evaluation) -> bool:
     return not evaluation.is_terminal
 
@@ -144,8 +150,8 @@ class Scheduler(LeaderService):
         self._blocked = BlockedEvaluations(self._rank)
         self._is_ready = asyncio.Event()
         self._turn = asyncio.Lock()
-        self._generation: int | None = None
-        """The state's generation when the broker was last given all open evaluations."""
+        self._epoch: tuple[int, int] | None = None
+        """The `_epoch_of` the state when the broker was last given all open evaluations."""
         self._followed_index = -1
         self._room_index = -1
         """Capacity changes up to this index have been searched for vacancies."""
@@ -189,9 +195,9 @@ class Scheduler(LeaderService):
         """Give the broker new and unblocked evaluations; fail those at their delivery limit."""
         had_blocked = len(self._blocked) > 0
         state = self._term.view.state()
-        if state.generation != self._generation:
+        if _epoch_of(state) != self._epoch:
             await self._take_all(state)
-            if self._term.view.state().generation != self._generation:
+            if _epoch_of(self._term.view.state()) != self._epoch:
                 return 0.0
         self._take_new()
         try:
@@ -218,20 +224,21 @@ class Scheduler(LeaderService):
             await self._batch_capacity_changes()
 
     async def _take_all(self, state: State) -> None:
-        """Enqueue all open evaluations, in slices: at the start of a term, and after a restore.
+        """Enqueue all open evaluations, in slices: at the start of a term, and in each new epoch.
 
         A system job may have an evaluation for each node.
         """
         clock = self._term.clock
-        generation = state.generation
+        epoch = _epoch_of(state)
         index = self._term.view.applied_index()
+        self._broker.drop_scheduled()
         stored = list(state.evaluations.values())
         found = await in_slices(filtered(_is_open, stored), clock)
         pace = Pace(clock)
         for evaluation in await in_slices(ordered(found, _creation_of), clock):
             self._take_guarded(evaluation, is_first=True)
             await pace.pause_if_due()
-        self._generation = generation
+        self._epoch = epoch
         self._followed_index = index
 
     def _take_new(self) -> None:
@@ -461,14 +468,14 @@ class Scheduler(LeaderService):
         """Process one evaluation, or wait until there may be one."""
         state = self._term.view.state()
         # Until `_take_all` is done, the broker may lack the evaluations of the highest priority.
-        is_filled = state.generation == self._generation
+        is_filled = _epoch_of(state) == self._epoch
         is_paused = state.scheduler.pause_eval_broker or not is_filled
         delivery = None if is_paused else self._broker.dequeue(queues)
         if delivery is None:
             self._is_ready.clear()
             await self._is_ready.wait()
             return
-        generation = state.generation
+        epoch = _epoch_of(state)
         try:
             # If this evaluation came from a queue of blocked ones, enqueue the queue's next now.
             # The broker then has the first of every awake queue, and can choose among them all.
@@ -481,7 +488,7 @@ class Scheduler(LeaderService):
             DeliveryError,
             _StaleError,
         ) as error:
-            if self._term.view.state().generation == generation:
+            if _epoch_of(self._term.view.state()) == epoch:
                 self._logger.warning(
                     "evaluation not ended",
                     eval_id=delivery.evaluation.id,
@@ -494,13 +501,13 @@ class Scheduler(LeaderService):
             eval_id = delivery.evaluation.id
             self._guard.blame(subject, error, EVALUATION_FAILED, eval_id=eval_id)
             self._nack(delivery)
-        if self._term.view.state().generation != generation:
+        if _epoch_of(self._term.view.state()) != epoch:
             self._start_over(delivery)
         # Yield to the event loop: an evaluation may finish without ever waiting.
         await self._term.clock.sleep(0)
 
     def _start_over(self, delivery: Delivery) -> None:
-        """Enqueue the job's open evaluations anew, since a restore has come during a delivery.
+        """Enqueue the job's open evaluations anew, since a restore or a step has come in a delivery.
 
         The restore may have brought back evaluations that this worker has ended, and `_take_all`
         skips those that the broker still had. The delivery is not nacked: that would delay the
@@ -555,6 +562,10 @@ class Scheduler(LeaderService):
         if stored is None:
             self._ack(delivery)
             return
+        is_moved = stored.wait_until != delivery.evaluation.wait_until
+        if is_moved:  # it came due by a step of the time, before the step was logged
+            self._start_over(delivery)
+            return
         if self._is_duplicate(stored):
             change = EvaluationChange(canceled(stored), stored.modify_index)
             await self._write((change,), read_index)
@@ -588,7 +599,7 @@ class Scheduler(LeaderService):
         too.
         """
         scheduling = Scheduling(stored, self._fleet)
-        generation = self._term.view.state().generation
+        epoch = _epoch_of(self._term.view.state())
         while scheduling.is_open:
             # No timeout while planning: a large job would be redelivered for ever.
             self._broker.pause(stored.id, delivery.token)
@@ -598,7 +609,7 @@ class Scheduler(LeaderService):
             if command is not None:
                 await self._propose(scheduling, command, delivery)
             # A restore may have undone the plan, and brought the same evaluation back.
-            if self._term.view.state().generation != generation:
+            if _epoch_of(self._term.view.state()) != epoch:
                 raise _StaleError(RESTORED)
         result = scheduling.end(self._term.view.state(), self._term.clock.now_ns())
         if result.changes:

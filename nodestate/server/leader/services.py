@@ -31,6 +31,8 @@ from nodestate.model.versions import OLDEST_LIVE_VERSION
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.ports import Metrics
 from nodestate.replication.keyring import Keyring
+from nodestate.replication.watched_time import WatchedTime
+from nodestate.server.leader.clock_steps import StepWatcher
 from nodestate.server.leader.conditions import ConditionExpiry
 from nodestate.server.leader.contacts import TIMERS
 from nodestate.server.leader.deployments import DeploymentWatcher
@@ -91,6 +93,7 @@ class LeaderServices:
         metrics: Metrics,
         logger: FilteringBoundLogger,
         keyring: Keyring,
+        watched_time: WatchedTime,
         known_version: Callable[[], int],
         read_file: Callable[[str], bytes | None] = no_file,
         node_order: NodeOrder = shuffled,
@@ -102,6 +105,7 @@ class LeaderServices:
         """
         self._config = config
         self._keyring = keyring
+        self._watched_time = watched_time
         self._known_version = known_version
         self._read_file = read_file
         self._node_order = node_order
@@ -231,9 +235,11 @@ class LeaderServices:
         runs alone. So this also returns when the state is raised, or an old backup is restored.
         """
         term: LeaderTerm
+        steps: StepWatcher
         term = self._term = LeaderTerm(
             number=number,
             is_on=lambda: self._term is term and self._is_term_on(),
+            log_step=lambda: steps.log_step(),  # noqa: PLW0108  `steps` needs the term
             config=self._config,
             proposer=self._proposer,
             view=self._view,
@@ -246,11 +252,12 @@ class LeaderServices:
             longest_term_since_outage_s=self._leadership.longest_term_since_outage_s(),
             since_outage_s=self._leadership.since_outage_s(),
         )
+        steps = StepWatcher(term, self._watched_time, self._known_version)
         is_old = self._is_state_old()
         raiser = VersionRaiser(term, self._known_version)
         loops: list[_Loop] = [(raiser.name, raiser.run)]
         if not is_old:
-            loops += self._make_services(term)
+            loops += [(steps.name, steps.run), *self._make_services(term)]
             up_count = len(self._view.state().budget_counts.alive)
             term.logger.info("leader services started", timers=up_count)
         try:

@@ -1,7 +1,7 @@
 """One term of leadership, and the loop that each of its services runs."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
@@ -11,12 +11,11 @@ from structlog.typing import FilteringBoundLogger
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.fsm.disconnects import restore_index
-from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
+from nodestate.fsm.clock_steps import break_index
+from nodestate.fsm.machine import VOID_DECISION
 from nodestate.interfaces import Proposer, StateView
 from nodestate.model.command import Command
 from nodestate.model.outcome import NotAnswered, Outcome
-from nodestate.model.text import NANOSECONDS
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.guard import UNGUARDED, Guard, Subject
 from nodestate.planning.randomness import NodeOrder, shuffled
@@ -28,9 +27,6 @@ IDLE_S_MAX: Final = 60.0
 """How long a service with nothing to do sleeps, unless it is woken."""
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 5.0
-CLOCK_JUMP_NS_MIN: Final = 60 * NANOSECONDS
-CLOCK_DISTRUST_S: Final = 3600.0
-"""For how long a forward jump of the wall clock is ignored."""
 CATCH_UP_S_MAX: Final = 1.0
 """How long `catch_up` waits; after that the server that asked the leader tries again."""
 TERM_OVER: Final = "this server no longer leads"
@@ -44,6 +40,8 @@ class LeaderTerm:
 
     number: int
     is_on: Callable[[], bool]
+    log_step: Callable[[], Awaitable[None]]
+    """Logs a step that the cluster's time has made; see `StepWatcher.log_step`."""
     config: ServerConfig
     proposer: Proposer
     view: StateView
@@ -96,9 +94,10 @@ class LeaderTerm:
     async def propose_decision(self, command: Command, read_index: int) -> Outcome:
         """Propose a command that was decided from the state at `read_index` or later.
 
-        The outcome is `DECIDED_BEFORE_RESTORE` if a snapshot was restored after that index. That is
-        no error: the caller decides again. Raises as `propose` does.
+        The outcome is `VOID_DECISION` if a snapshot was restored after that index, or the cluster's
+        time has made a step. That is no error: the caller decides again. Raises as `propose` does.
         """
+        await self.log_step()
         return await self.propose(replace(command, decided_index=read_index))
 
     async def catch_up(self) -> NotAnswered | None:
@@ -147,29 +146,6 @@ class LeaderService:
         self._waiter: Waiter | None = None
         self._pass_index = 0
         """The last entry that was applied when the current pass began."""
-        self.trust_clock()
-
-    def trust_clock(self) -> None:
-        """Accept the wall clock's present time; `trusted_now_ns` measures jumps from it."""
-        self._trusted = self._term.clock.now_ns(), self._term.clock.monotonic_s()
-
-    def trusted_now_ns(self) -> int:
-        """Return the wall time, ignoring a forward jump of the clock for up to `CLOCK_DISTRUST_S`.
-
-        Use this for actions that may happen late but cannot be undone, such as removing records
-        or failing deployments. While a jump is ignored, the time goes on by the monotonic clock.
-        `CLOCK_DISTRUST_S` counts from this service's last accepted reading, not from the jump;
-        after that the jump is accepted as a correction of the clock. A backward jump, or a
-        forward one of at most `CLOCK_JUMP_NS_MIN`, is accepted at once.
-        """
-        now_ns, now_s = self._term.clock.now_ns(), self._term.clock.monotonic_s()
-        then_ns, then_s = self._trusted
-        expected_ns = then_ns + round((now_s - then_s) * NANOSECONDS)
-        has_jumped = now_ns - expected_ns > CLOCK_JUMP_NS_MIN
-        if has_jumped and now_s - then_s < CLOCK_DISTRUST_S:
-            return expected_ns
-        self._trusted = now_ns, now_s
-        return now_ns
 
     def first_look_s(self) -> float:
         """Return the delay before the first pass."""
@@ -221,8 +197,8 @@ class LeaderService:
         rest_s = await self.look()
         if rest_s:
             self._guard.end_retries()
-        if rest_s is None and restore_index(view.state()) > self._pass_index:
-            return 0.0  # a restore has voided the pass, which is no failure
+        if rest_s is None and break_index(view.state()) > self._pass_index:
+            return 0.0  # a restore or a step of the time has voided the pass, which is no failure
         return rest_s
 
     async def rest(self, rest_s: float) -> None:
@@ -242,7 +218,7 @@ class LeaderService:
 
         If the proposal failed, as when the term is over or the leader is too busy, or if
         its outcome is unknown, log the message `failure` and return `None`. A later pass can then
-        try again. The result is also `None`, with nothing logged, if a restore came first.
+        try again. The result is also `None`, with nothing logged, if the decision is void.
 
         A command that another service has decided brings its own `decided_index`. The earlier of
         the two reads counts.
@@ -253,4 +229,4 @@ class LeaderService:
         except (NoLeaderError, OutcomeUnknownError) as error:
             self._logger.warning(failure, error=str(error), **details)
             return None
-        return None if outcome == DECIDED_BEFORE_RESTORE else outcome
+        return None if outcome == VOID_DECISION else outcome

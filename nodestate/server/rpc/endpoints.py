@@ -641,8 +641,8 @@ async def get_alloc(call: RpcCall) -> Message:
     if call.connection.is_crowded and call.body.get("MinQueryIndex"):
         # Each wait takes a stream. The agent asks again in half a minute.
         raise TooBusyError(TOO_MANY_STREAMS)
-    sent, now_ns = to_struct(call.body, Arguments), call.backend.clock.now_ns
-    if (end_ns := wait_end_ns(call.backend.view.state(), id_)) is not None:
+    sent, now_ns = to_struct(call.body, Arguments), call.backend.unstepped_now_ns
+    if (end_ns := wait_end_ns(call.backend.view.state(), id_, now_ns())) is not None:
         left_ns = max(end_ns - now_ns(), 1)
         sent = replace(sent, max_query_time=min(left_ns, LIMITED_READ_NS_MAX))
     state, reply = await _read(
@@ -652,7 +652,7 @@ async def get_alloc(call: RpcCall) -> Message:
         lambda state: state.record_index(ALLOCATIONS, state.allocations.get(id_)),
     )
     found = state.allocations.get(id_)
-    if found is not None and (end_ns := wait_end_ns(state, id_)) is not None:
+    if found is not None and (end_ns := wait_end_ns(state, id_, now_ns())) is not None:
         found = replace(found, client_status=RUNNING) if now_ns() < end_ns else None
     # Answer nil for a missing allocation: 1.6 agents retry an error for ever.
     whole = None if found is None else for_agent(*_as_listed(state, found))

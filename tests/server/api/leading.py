@@ -8,7 +8,7 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.server.leader.guard import SERVICE_FAILED
 from nodestate.server.leader.services import LeaderServices
 from tests.build import group_body, job_body
-from tests.fakes import settle
+from tests.fakes import lone_watched_time, settle
 from tests.server.api.conftest import NODE_PATH, SECRET, logger_into, running_api
 from tests.server.api.working import add_node
 
@@ -35,6 +35,7 @@ async def leading_api(**settings):
             metrics=api.metrics,
             logger=logger_into(api.logs),
             keyring=api.services.keyring,
+            watched_time=lone_watched_time(api.clock, api.replica),
             known_version=lambda: LATEST_VERSION,
         )
         api.leader_calls.answer_with(services.answer)

@@ -158,7 +158,7 @@ async def test_a_new_token_shows_its_roles_and_expiration(acls):
 
 async def test_an_expired_token_is_refused_but_readable_by_management(acls):
     token = await acls.token("reader", ExpirationTTL="1m")
-    acls.api.clock.suspend(61)
+    acls.api.clock.set_ahead(61)
 
     answer = await acls.get("/v1/acl/token/self", token["SecretID"])
 
@@ -176,7 +176,7 @@ async def test_a_token_that_has_expired_since_it_was_checked_writes_nothing(
     read_body = request_check.read_body
 
     async def read_slowly(*arguments, **limits):
-        acls.api.clock.suspend(61)
+        acls.api.clock.set_ahead(61)
         return await read_body(*arguments, **limits)
 
     monkeypatch.setattr(request_check, "read_body", read_slowly)
@@ -246,7 +246,7 @@ async def change(acls, token, **fields):
 
 async def test_a_token_update_keeps_the_secret_accessor_and_creation_fields(acls):
     token = await acls.token("reader")
-    acls.api.clock.suspend(100)
+    acls.api.clock.set_ahead(100)
 
     answer = await change(acls, token, Name="new", Policies=["a", "b"], CreateIndex=7)
 

@@ -38,7 +38,7 @@ async def add(api, name="a", node_id=NODE_ID, **fields):
 
 async def report(api, *ids, is_down):
     """Change a status a minute after the last change; return the time and the index."""
-    api.clock.suspend(60)
+    api.clock.set_ahead(60)
     keys = tuple(map(node_key, ids or [NODE_ID]))
     api.replica.apply(
         ReportExternalNodes(at_ns=api.clock.now_ns(), keys=keys, is_down=is_down)
@@ -48,7 +48,7 @@ async def report(api, *ids, is_down):
 
 def lapse(api, node_id=NODE_ID):
     """End a node's TTL a minute after the last change."""
-    api.clock.suspend(60)
+    api.clock.set_ahead(60)
     key = node_key(node_id)
     node = api.replica.state().nodes[key]
     timed = {key: (node.create_index, node.ttl)}
@@ -80,7 +80,7 @@ async def test_an_outage_that_touches_the_window_is_listed_whole(api):
     await add(api)
     begins = (await api.get("/v1/history")).json["TravelBegins"]
     fell, fell_index = await report(api, is_down=True)
-    api.clock.suspend(16)
+    api.clock.set_ahead(16)
     during = now(api)
     rose, rose_index = await report(api, is_down=False)
     await report(api, is_down=True)
@@ -113,7 +113,7 @@ async def test_an_outage_that_touches_the_window_is_listed_whole(api):
     assert (await listed(api, f"node_id={NODE_ID}"))["Joined"] == {
         NODE_ID: begins["Time"]
     }
-    api.clock.suspend(24 * 3600)
+    api.clock.set_ahead(24 * 3600)
     (lasting,) = await outages(api)
     assert (lasting["To"], lasting["Duration"]) == (None, 24 * 3600 * NANOSECONDS)
 
@@ -182,7 +182,7 @@ async def test_a_node_that_is_disconnected_and_then_down_has_one_outage(api):
 async def test_an_outage_that_began_before_a_restore_has_an_unknown_start(api):
     await add(api)
     fell, _ = await report(api, is_down=True)
-    api.clock.suspend(60)
+    api.clock.set_ahead(60)
     assert (
         await restore(api, snapshot_of(api.replica.state()), "?force=true")
     ).status == 200
@@ -213,7 +213,7 @@ async def test_an_outages_maintenance_ends_when_the_node_first_becomes_eligible_
     assert [one["MaintenanceTo"] for one in await outages(api)] == [rose, None]
     times = []
     for body in [OPEN, CLOSE] * 2:
-        api.clock.suspend(60)
+        api.clock.set_ahead(60)
         await api.put(f"{NODE_PATH}/eligibility", body)
         times.append(now(api))
 
@@ -238,7 +238,7 @@ async def test_an_outage_from_before_the_history_has_its_cause_from_node_events(
     causes = [one["Cause"] for one in await outages(api)]
 
     await restore(api, snapshot_of(api.replica.state()), "?force=true")
-    api.clock.suspend(60)
+    api.clock.set_ahead(60)
 
     assert causes == ["ttl", "reported", "ttl", "reported"]
     assert [one["Cause"] for one in await outages(api)] == ["ttl", "reported", ""]
@@ -249,14 +249,14 @@ async def test_the_summary_counts_all_time_down_inside_the_window(api):
     await add(api, TTL=MINUTE)
     await api.put(f"{NODE_PATH}/eligibility", CLOSE)
     lapse(api)
-    api.clock.suspend(60)
+    api.clock.set_ahead(60)
     since = now(api)
-    api.clock.suspend(60)
+    api.clock.set_ahead(60)
     await api.put(f"{NODE_PATH}/eligibility", OPEN)
     await report(api, is_down=False)
-    api.clock.suspend(300)
+    api.clock.set_ahead(300)
     await report(api, is_down=True)
-    api.clock.suspend(60)
+    api.clock.set_ahead(60)
     until = now(api)
     await report(api, is_down=False)
 
@@ -287,9 +287,9 @@ async def test_the_summary_lists_current_and_purged_nodes_worst_first(api):
     await add(api, "dies later", id_of(1))
     await add(api, "gone", id_of(2))
     await add(api, "short", id_of(3))
-    api.clock.suspend(80_000)
+    api.clock.set_ahead(80_000)
     await report(api, id_of(3), is_down=True)
-    api.clock.suspend(0.001)
+    api.clock.set_ahead(0.001)
     until = now(api)
     await report(api, id_of(1), is_down=True)
     await add(api, "added later", id_of(4))
@@ -315,9 +315,9 @@ async def test_the_time_between_a_purge_and_a_return_is_neither_up_nor_down(api)
     for _ in range(3):
         await add(api)
         await report(api, is_down=True)
-        api.clock.suspend(60)
+        api.clock.set_ahead(60)
         await api.put(f"{NODE_PATH}/purge")
-        api.clock.suspend(600)
+        api.clock.set_ahead(600)
 
     assert await rows(api, "Status Known UpPercent") == [("purged", 6 * MINUTE, 50)]
 
@@ -342,7 +342,7 @@ async def test_a_thousand_nodes_in_one_entry_are_all_listed_and_in_the_history(
         api, *(one.id for one in api.replica.state().nodes.values()), is_down=True
     )
     await write_down(api)
-    api.clock.suspend(60)
+    api.clock.set_ahead(60)
 
     found = await outages(api, f"since={now(api)}")
 
@@ -410,7 +410,7 @@ async def take_step(api, rng):
     number = rng.randrange(5)
     node_id = id_of(number)
     verb = rng.choice(["register"] * 4 + ["report"] * 3 + ["close", "purge", "save"])
-    api.clock.suspend(1)
+    api.clock.set_ahead(1)
     if verb == "register" and number < 3:
         await add(
             api, rng.choice("abcdef"), node_id, Status=rng.choice(["ready", "down"])

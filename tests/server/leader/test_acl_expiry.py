@@ -8,6 +8,7 @@ from structlog.testing import capture_logs
 from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.model import clock_steps
 from nodestate.model.acl import ACLPolicy, JobACL, OneTimeToken
 from nodestate.model.command import (
     SERVER,
@@ -107,16 +108,17 @@ async def test_a_failed_token_removal_is_retried_in_the_next_pass(
     assert not world.replica.state().acl_tokens
 
 
-async def test_after_a_clock_jump_tokens_expire_by_the_new_time_only_an_hour_later(
-    world, services
+async def test_a_token_that_a_step_has_expired_is_deleted_after_an_hour_of_watched_time(
+    world, services, monkeypatch
 ):
+    monkeypatch.setattr(clock_steps, "UNDONE_WITHIN_NS", 100 * NANOSECONDS)
     add_tokens(world, 1, after_s=20 * 3600)
-    world.clock.suspend(86_400)
-    await world.clock.step(3 * PASSES_S)
+    for _ in range(2):  # further steps do not put the deletion off
+        world.clock.suspend(86_400)
+        await world.clock.step(45)
     assert world.replica.state().acl_tokens
 
-    world.clock.pause(3600)
-    await world.clock.step(PASSES_S)
+    await world.clock.step(15 + PASSES_S)
     assert not world.replica.state().acl_tokens
 
 

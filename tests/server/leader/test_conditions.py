@@ -90,12 +90,11 @@ async def test_a_new_leader_expires_conditions_in_batches_despite_a_lost_write(
     assert counts == [NODES_PER_COMMAND_MAX, 2]
 
 
-async def test_a_clock_that_jumps_ahead_expires_no_condition(world, services):
+async def test_a_condition_expires_by_a_step_of_the_time(world, services):
     report(world, 600)
     await world.clock.step(1)
 
     world.clock.suspend(7200)
-    world.register(2)
-    await world.clock.step(1)
+    await world.clock.step(2)
 
-    assert statuses(world) == ["unhealthy"]
+    assert statuses(world) == ["unknown"]

@@ -134,7 +134,7 @@ async def test_a_clock_that_jumps_ahead_fails_no_deployment_and_collects_nothing
     cluster.obey()
     known = set(cluster.state.allocations)
 
-    world.clock.suspend(86_400)
+    world.clock.set_ahead(86_400)
     await cluster.step(world.config.gc_interval_s + 1)
 
     assert (cluster.deployment.status, cluster.job.version) == ("running", 1)

@@ -431,7 +431,7 @@ async def test_a_jump_of_the_wall_clock_is_no_outage():
     async with living() as fleet:
         await fleet.join(1, 2, 3)
         fleet.freeze(1)
-        fleet.world.clock.suspend(60.0)
+        fleet.world.clock.set_ahead(60.0)
 
         await fleet.run(DOWN_S + 1)
 

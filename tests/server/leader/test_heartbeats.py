@@ -201,7 +201,7 @@ class TestStandingStill:
         """Its monotonic clock stood still, the world went on."""
         await world.clock.step(OWN_S - 1)
 
-        world.clock.suspend(3_600)
+        world.clock.set_ahead(3_600)
         await world.clock.step(FAILOVER_S - 2 * TICK_S)
 
         assert world.down() == set()

@@ -107,15 +107,27 @@ async def test_a_lost_hold_expiry_is_proposed_again(world, services):
     assert (world.proposer.errors, bool(world.node(1).holds)) == ([], False)
 
 
-async def test_a_clock_that_jumps_ahead_ends_no_hold(world, services):
+@pytest.mark.parametrize("how", ["suspend", "set_ahead"])
+async def test_a_hold_ends_by_a_step_of_the_time(world, services, how):
     hold_for(world, 3600)
     await world.clock.step(1)
 
-    world.clock.suspend(7200)
-    world.register(2)
-    await world.clock.step(1)
+    getattr(world.clock, how)(7200)
+    await world.clock.step(2)
 
+    assert not world.node(1).holds
+
+
+async def test_a_hold_ends_on_time_after_a_clock_that_was_behind(world, services):
+    world.clock.set_back(3600)
+    await world.clock.step(2)
+    world.clock.set_ahead(3600)
+    hold_for(world, 5)
+
+    await world.clock.step(4.9)
     assert world.node(1).holds
+    await world.clock.step(0.2)
+    assert not world.node(1).holds
 
 
 async def test_a_node_that_is_down_is_collected_only_after_its_hold(world, services):

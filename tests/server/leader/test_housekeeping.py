@@ -15,6 +15,7 @@ from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
     BeginRestore,
+    CollectGarbage,
     RaiseVersion,
 )
 from nodestate.model.encoding import MSGPACK
@@ -243,10 +244,10 @@ async def test_an_idempotency_key_lasts_a_day_whatever_the_wall_clock_says(
     state, index = world.replica.state(), world.replica.apply(WRITE).index
     requests.evolve_key_used(state, KEY, WRITE, Accepted(), index)
 
-    world.clock.suspend(10 * 86_400)
+    world.clock.set_ahead(10 * 86_400)
     await pass_hours(world, 24)
     assert requests.decide_key(state, KEY, WRITE).is_replayed
 
     await pass_hours(world, 4)
     assert requests.decide_key(state, KEY, WRITE) is None
-    assert len(world.proposer.commands) == 1
+    assert len(world.proposed(CollectGarbage)) == 1

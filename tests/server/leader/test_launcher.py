@@ -145,9 +145,9 @@ async def test_launches_go_on_when_a_clock_that_was_far_ahead_is_set_back(
     world, clocked
 ):
     await clocked.every(MINUTELY)
-    world.clock.suspend(86_400)
+    world.clock.set_ahead(86_400)
     await clocked.step(60)
-    world.clock.suspend(-86_400)
+    world.clock.set_ahead(-86_400)
 
     await clocked.pass_time(180)
 
@@ -157,10 +157,10 @@ async def test_launches_go_on_when_a_clock_that_was_far_ahead_is_set_back(
 async def test_a_clock_that_was_behind_for_a_moment_adds_no_launch(world, clocked):
     await clocked.every(MINUTELY)
     await clocked.pass_time(60)
-    world.clock.suspend(-3600)
+    world.clock.set_ahead(-3600)
     world.replica.watch.wake_all()
     await clocked.step(10)
-    world.clock.suspend(3600)
+    world.clock.set_ahead(3600)
     world.replica.watch.wake_all()
 
     await clocked.pass_time(60)

@@ -69,7 +69,7 @@ async def test_a_wall_clock_that_jumps_ends_no_lock(world, services):
     world.replica.apply(acquire())
     await world.clock.step(1)
 
-    world.clock.suspend(7200)
+    world.clock.set_ahead(7200)
 
     await expect_end_after(world, 24)
 

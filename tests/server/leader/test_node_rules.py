@@ -399,46 +399,31 @@ async def test_a_node_that_joins_the_filter_behind_its_release_is_held_again(
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("off_s", [-DAY_S, -30, 30, DAY_S])
-async def test_a_rules_waits_ignore_the_clock_skew_of_the_server_that_took_the_report(
-    fleet, off_s
-):
+@pytest.mark.parametrize("by_s", [DAY_S, -DAY_S])
+async def test_a_rules_waits_do_not_count_a_step_of_the_time(world, fleet, by_s):
     fleet.start(for_=MINUTE, recover_after=MINUTE)
     await fleet.step(1)
 
-    fleet.tell(1, off_s=off_s)
+    fleet.tell(1)
     await fleet.step(30)
-    fleet.tell(1, message="another", off_s=off_s)
-    assert (await fleet.closed_after(29), await fleet.closed_after(2)) == ([], [1])
-    fleet.tell(1, healthy=True, off_s=off_s)
-    assert (await fleet.closed_after(59), await fleet.closed_after(2)) == ([1], [])
+    world.clock.set_ahead(by_s)
+    assert (await fleet.closed_after(29), await fleet.closed_after(3)) == ([], [1])
+    fleet.tell(1, healthy=True)
+    await fleet.step(30)
+    world.clock.set_back(by_s)
+    assert (await fleet.closed_after(29), await fleet.closed_after(3)) == ([1], [])
 
 
-@pytest.mark.parametrize(("off_s", "left_s"), [(0, 20), (DAY_S, 60)])
-async def test_a_new_leader_counts_a_condition_dated_in_the_future_from_its_election(
-    world, fleet, off_s, left_s
-):
+async def test_a_new_leader_goes_on_with_a_rules_wait(world, fleet):
     fleet.start(for_=MINUTE)
-    fleet.tell(1, off_s=off_s)
+    fleet.tell(1)
     world.leadership.lose(None)
-    await fleet.step(40)
+    await fleet.step(20)
 
     world.leadership.gain()
 
-    assert await fleet.closed_after(left_s - 1) == []
+    assert await fleet.closed_after(39) == []
     assert await fleet.closed_after(2) == [1]
-
-
-async def test_a_clock_skew_correction_is_dropped_with_its_condition(fleet):
-    fleet.start(for_=MINUTE)
-    await fleet.step(1)
-    fleet.tell(1, off_s=100)
-    fleet.tell(1, healthy=None)
-    await fleet.step(100)
-
-    fleet.tell(1)
-
-    assert await fleet.closed_after(59) == []
 
 
 async def test_a_clock_that_jumps_ahead_skips_no_wait_and_forces_no_drain(world, fleet):
@@ -447,10 +432,10 @@ async def test_a_clock_that_jumps_ahead_skips_no_wait_and_forces_no_drain(world,
     fleet.tell(1)
     await fleet.step(1)
 
-    world.clock.suspend(DAY_S)
+    world.clock.set_ahead(DAY_S)
     fleet.tell(2, healthy=True)
 
-    assert (await fleet.closed_after(58), await fleet.closed_after(2)) == ([], [1])
+    assert (await fleet.closed_after(58), await fleet.closed_after(3)) == ([], [1])
     (drain,) = (one for one in world.proposed(TakeRuleStep) if one.step is Step.DRAIN)
     assert world.clock.now_ns() - drain.at_ns < MINUTE
 

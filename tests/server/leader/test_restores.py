@@ -6,7 +6,7 @@ import pytest
 import structlog
 
 from nodestate.fsm.disconnects import restore_index
-from nodestate.fsm.machine import DECIDED_BEFORE_RESTORE
+from nodestate.fsm.machine import VOID_DECISION
 from nodestate.model import command as commands
 from nodestate.model.job import JobType
 from nodestate.model.node_rule import Action
@@ -87,7 +87,7 @@ async def test_a_decision_made_before_a_restore_is_made_again_without_an_error(
         done = await DECISIONS[kind](site)
         await site.step(9 + count * duties.QUICK.gc_interval_s)
 
-    assert outcomes == [DECIDED_BEFORE_RESTORE] * count
+    assert outcomes == [VOID_DECISION] * count
     assert done() == [True, True, True]
     assert not complaints(logs)
     assert not site.evaluations("failed")
@@ -196,7 +196,7 @@ async def test_an_evaluation_that_found_nothing_to_do_before_a_restore_is_planne
     await office.run()
 
     assert len(office.live()) == 1
-    assert outcomes == [DECIDED_BEFORE_RESTORE]
+    assert outcomes == [VOID_DECISION]
     assert office.statuses() == ["complete"]
 
 
@@ -218,7 +218,7 @@ async def test_answered_or_superseded_evaluations_still_end_after_a_restore(
     with structlog.testing.capture_logs() as logs:
         await office.run()
 
-    assert outcomes == [DECIDED_BEFORE_RESTORE]
+    assert outcomes == [VOID_DECISION]
     assert not office.evaluations("pending")
     (placed,) = office.live()
     assert placed.create_index > restore_index(office.state)

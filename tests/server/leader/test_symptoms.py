@@ -165,7 +165,7 @@ async def test_the_failing_starts_condition_is_set_once_the_jobs_start_elsewhere
     await world.clock.step(symptoms.REVIEW_S + 1)
     assert status(world, "failing-starts") == "unhealthy"
 
-    world.clock.suspend(1800)
+    world.clock.set_ahead(1800)
     await world.clock.step(symptoms.REVIEW_S + 1)
     assert status(world, "failing-starts") == "healthy"
     examined.clear()

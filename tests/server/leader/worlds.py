@@ -36,6 +36,7 @@ from tests.fakes import (
     FakeProposer,
     FakeReplica,
     SequentialIds,
+    lone_watched_time,
     no_leader,
     settle,
 )
@@ -81,11 +82,18 @@ class World:
                 clock=self.clock,
                 logger=structlog.get_logger(),
             ),
+            watched_time=lone_watched_time(self.clock, self.replica),
             known_version=lambda: self.known_version,
         )
 
     def term(self):
+        """Return a term for a single service, in which nobody logs the steps of the time."""
+
+        async def log_step():
+            pass
+
         return LeaderTerm(
+            log_step=log_step,
             number=self.leadership.term,
             is_on=self.leadership.is_ready_to_lead,
             config=self.config,

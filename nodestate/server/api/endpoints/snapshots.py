@@ -535,7 +535,9 @@ async def _restore(
         raise
     call.restart_clock()
     finish = FinishRestore(
-        restore_id=restore_id, at_ns=at_ns, requires_empty=requires_empty
+        restore_id=restore_id,
+        at_ns=backend.clock.now_ns(),
+        requires_empty=requires_empty,
     )
     try:
         accepted = await call.propose(finish)

@@ -131,7 +131,10 @@ def _silent_s(backend: Backend, node: Node) -> float:
     since_ns = node.status_updated_at * NANOSECONDS
     if node.is_unreachable:
         since_ns = node.verdict_ns
-    silent_s = (backend.clock.now_ns() - since_ns) / NANOSECONDS
+    now_ns = backend.unstepped_now_ns()
+    silent_s = (
+        now_ns - backend.view.state().in_present(since_ns, now_ns)
+    ) / NANOSECONDS
     return min(silent_s, backend.clock.monotonic_s() - backend.started_s)
 
 

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from nodestate.interfaces import UNKNOWN_RELEASE
+from nodestate.model.clock_steps import ClockStep, format_step
 from nodestate.model.text import NANOSECONDS, Timestamp, format_duration
 from nodestate.raft.members import VOTERS_MAX
 from nodestate.server.calls.checkups import Checkup
@@ -40,6 +41,8 @@ AUTHORITY_S_MIN: Final = 90 * DAY_S
 """`doctor` warns when a CA expires within this time. The warning comes earlier than for a
 certificate, since a new CA has to reach every agent and client."""
 CLOCK_OFFSET_S_MAX: Final = 2.0
+RECENT_STEP_S_MAX: Final = 3600.0
+STEPS_SHOWN_MAX: Final = 3
 BACKUP_INTERVALS_MAX: Final = 2
 
 READ_LOG: Final = "journalctl -u nodestate -n 50"
@@ -138,6 +141,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     is_local: bool = False
     """Whether this is a throwaway cluster that `nodestate up` runs."""
     faults: tuple[FaultShown, ...] = ()
+    clock_steps: tuple[ClockStep, ...] = ()
     scheme: str = "http"
     configured_addresses: tuple[str, ...] = ()
     """The HTTP addresses of the servers in the asked server's settings."""
@@ -201,6 +205,7 @@ def diagnose(facts: Facts) -> Diagnosis:
             _leaders_work,
             _access,
             _backups,
+            _clock_steps,
             _unchecked,
         )
         for finding in rule(facts)
@@ -747,6 +752,27 @@ def _clock(server: ServerFacts, _: Facts) -> Iterator[Finding]:
             advice="The cluster goes by the majority's time, so a second wrong clock could"
             " move deadlines. On its machine:",
             command="timedatectl set-ntp true",
+        )
+
+
+def _clock_steps(facts: Facts) -> Iterator[Finding]:
+    """Name the newest steps of the last hour. Their ages count only watched time."""
+    end_s, age_s = facts.now_s, 0.0
+    told = []
+    for step in reversed(facts.clock_steps[-STEPS_SHOWN_MAX:]):
+        age_s += max(end_s - step.after_ns / 1e9, 0.0)
+        end_s = step.before_ns / 1e9
+        if age_s <= RECENT_STEP_S_MAX:
+            told.append(f"{format_step(step.length_ns)} ({_duration(age_s)} ago)")
+    if told:
+        yield Finding(
+            check="clock-step",
+            severity=NOTE,
+            title=f"The cluster's time has made a step: {', '.join(told)}",
+            advice="That follows a sleep, a time without a leader, a restore or a set clock."
+            " Drains and deployments have kept the time that they had left, but tokens and"
+            " holds follow the clock. To see when:",
+            command="nodestate history -kind setting",
         )
 
 

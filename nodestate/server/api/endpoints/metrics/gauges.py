@@ -375,7 +375,10 @@ def _waiting(state: State, rule: NodeRule, now_ns: int) -> Steps[list[NodeKey]]:
     def is_waiting(key: NodeKey) -> bool:
         node, case = state.nodes[key], state.rule_cases.get(case_key(rule.name, key))
         condition = ailment_of(rule, node, case)
-        if condition is None or condition.since.ns + rule.for_ > now_ns:
+        if (
+            condition is None
+            or state.in_present(condition.since.ns, now_ns) + rule.for_ > now_ns
+        ):
             return False
         is_settled = is_held(state, case) or is_left_for_dead(rule, node, case)
         return not is_settled and wanted.matches(node)

@@ -1,0 +1,85 @@
+"""The last time that a leader has watched pass, as far as this server knows.
+
+The leader notes a sighting each second, unless a step of the time is yet to be logged. Servers pass
+the newest sighting on with their clocks' readings (`cluster_time`). So a new leader can tell whether
+only it was away, or whether nobody was watching. No sighting is stored: after a restart of all
+servers, the log's last command stands for one.
+"""
+
+from collections.abc import Awaitable, Callable
+
+from nodestate.clock import Clock
+from nodestate.fsm.clock_steps import last_stamp
+from nodestate.interfaces import StateView
+from nodestate.model.clock_steps import STEP_NS_MIN, Sighting
+
+
+class WatchedTime:
+    """Keeps the newest sighting.
+
+    `ask_majority` must `note` the sightings of a majority of the voters, or raise `NoLeaderError`.
+    `last_command` returns the index and the time of the last command from before this term.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        view: StateView,
+        *,
+        ask_majority: Callable[[], Awaitable[None]],
+        last_command: Callable[[], Sighting | None],
+    ) -> None:
+        self._clock = clock
+        self._view = view
+        self._ask_majority = ask_majority
+        self._last_command = last_command
+        self.noted: Sighting | None = None
+
+    def note(self, sighting: Sighting | None) -> None:
+        if sighting is not None and (self.noted is None or sighting > self.noted):
+            self.noted = sighting
+
+    def _newest(self) -> Sighting | None:
+        """Return the newest sighting. A step that was logged since counts as one."""
+        steps = self._view.state().clock_steps
+        if steps and self.noted is not None:
+            self.note(Sighting(steps[-1].index, steps[-1].after_ns))
+        return self.noted
+
+    def advance(self) -> bool:
+        """On the leader: note the present time, unless a step may have come; say whether it was noted."""
+        newest, now_ns = self._newest(), self._clock.now_ns()
+        if newest is None or abs(now_ns - newest.at_ns) > STEP_NS_MIN:
+            return False
+        self.note(Sighting(self._view.applied_index(), now_ns))
+        return True
+
+    async def before_step(self) -> Sighting | None:
+        """On the leader: return the last sighting before an unlogged step; `None` without a step.
+
+        Raises `NoLeaderError` if no majority answers.
+        """
+        await self._ask_majority()
+        if self.noted is None:
+            # Only if nobody has a sighting: the last command may be from after the step.
+            now = Sighting(self._view.applied_index(), self._clock.now_ns())
+            self.note(self._last_command() or last_stamp(self._view.state()) or now)
+        return None if self.advance() else self.noted
+
+    def unlogged_ns(self) -> int:
+        """Return the length of a step that has come since the newest sighting; 0 without one."""
+        newest = self._newest()
+        length_ns = 0 if newest is None else self._clock.now_ns() - newest.at_ns
+        return length_ns if abs(length_ns) > STEP_NS_MIN else 0
+
+    def now_ns(self) -> int | None:
+        """Return the cluster's time, which stands still at a step until the state has the step.
+
+        Use this to judge an age where no log entry has to confirm the verdict. The result is `None`
+        before the first sighting, and while the state is older than the newest one.
+        """
+        newest = self._newest()
+        if newest is None or newest.applied_index > self._view.applied_index():
+            return None
+        now_ns = self._clock.now_ns()
+        return now_ns if abs(now_ns - newest.at_ns) <= STEP_NS_MIN else newest.at_ns
