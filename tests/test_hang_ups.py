@@ -52,6 +52,7 @@ from nodestate.replication.network import SystemNetwork
 from nodestate.rpc.connection import Connection, MemoryBudget
 from nodestate.rpc.websocket import carry
 from nodestate.server.api import connections
+from nodestate.server.api.endpoints import snapshots
 from nodestate.server.server import TaskSpawner
 from nodestate.system.resolving import ResolvingLoop
 from nodestate.tls.contexts import PeerTls
@@ -356,8 +357,10 @@ OF_USERS = (
     indirect=["run"],
 )
 def test_a_server_and_its_callers_go_on_and_the_audit_log_names_each_caller(
-    run, stories, has_tls, tmp_path
+    run, stories, has_tls, tmp_path, monkeypatch
 ):
+    # The snapshots of callers that were cut off may still be in the making.
+    monkeypatch.setattr(snapshots, "SNAPSHOTS_MAX", 1000)
     settings, tls = tls_on_all_ports(tmp_path) if has_tls else ({}, None)
     audit = tmp_path / "audit.log"
     settings |= {"audit_file": str(audit), "audit_requests": "all"}
