@@ -61,6 +61,7 @@ from nodestate.server.api.routes import ROUTES
 from nodestate.server.calls import waiting
 from nodestate.server.calls.options import ReadOptions
 from nodestate.server.calls.problems import problem_of
+from nodestate.system.transports import Ends
 from nodestate.testing.simulated.loop import START_NS
 from nodestate.watches.watch import record_key, table_key
 from nodestate.wire.problems import ProblemError
@@ -433,6 +434,7 @@ class DirectCall(HttpCall):
     ) -> None:
         self._connection = SimpleNamespace(
             address="client",
+            ends=Ends(remote_host="client", local_host="", certificate=None),
             on_lost=None,
             permitted=None,
             has_fin=False,
@@ -450,7 +452,7 @@ class DirectCall(HttpCall):
             content_length=len(body),
             headers=CIMultiDict({IDEMPOTENCY_KEY: key}) if key else {},
             content=_ArrivedBody(body),
-            transport=SimpleNamespace(get_extra_info=lambda _: None),
+            transport=SimpleNamespace(),
         )
         now_s = server.clock.monotonic_s()
         super().__init__(server.services, request, id_text, query, now_s)
