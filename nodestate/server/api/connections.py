@@ -7,10 +7,12 @@ At most 32 pipelined requests wait in the parser; then reading pauses.
 import asyncio
 import math
 import socket
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
+from http import HTTPStatus
 from typing import Any, Final, cast, override
 
 from aiohttp import StreamReader, web
@@ -26,7 +28,7 @@ from nodestate.server.api.overload.absence import Absence, RequestAge
 from nodestate.server.api.overload.arrivals import Arrivals, RequestGates
 from nodestate.server.api.overload.gates import WAITED_TOO_LONG
 from nodestate.server.api.problems import HEADERS_MAX
-from nodestate.server.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
+from nodestate.server.api.replies import CLOSED, NO_SNIFFING, Reply, Sent, Unsent, send
 from nodestate.server.calls.sockets import (
     counted_address,
     is_for_client,
@@ -457,9 +459,20 @@ class Connection(RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> Any:
-        """Answer a parser error; the middleware answers all other errors."""
-        drop_tracebacks(exc)
-        return Malformed(*self._server.judge(exc))
+        """Answer a parser error. After any other error, close the connection without an answer.
+
+        The middleware answers the errors of handlers. What is left comes from writing an answer,
+        of which a part may be sent, for a request that may have been carried out.
+        """
+        if status == HTTPStatus.BAD_REQUEST:
+            drop_tracebacks(exc)
+            return Malformed(*self._server.judge(exc))
+        error = exc or sys.exception()  # aiohttp does not pass a `TimeoutError` on
+        if not isinstance(error, ConnectionError):
+            self._server.on_defect(request, error)
+        drop_tracebacks(error)
+        self.force_close()
+        return CLOSED
 
 
 class _Refusal(asyncio.Protocol):
@@ -501,8 +514,9 @@ class _Abort(asyncio.Protocol):
 class ConnectionServer(web.Server):
     """aiohttp's low-level server, extended with limits on connections and a graceful shutdown.
 
-    It makes a `Connection` for each client. `judge` answers malformed requests. `on_stop` is called
-    when shutdown begins, and `on_stopped` is awaited after the last connection has closed.
+    It makes a `Connection` for each client. `judge` answers malformed requests, and `on_defect`
+    gets the exceptions that `handler` raises. `on_stop` is called when shutdown begins, and
+    `on_stopped` is awaited after the last connection has closed.
     """
 
     def __init__(
@@ -513,6 +527,7 @@ class ConnectionServer(web.Server):
         absence: Absence,
         gates: RequestGates,
         judge: JudgeMalformed,
+        on_defect: Callable[[web.BaseRequest, BaseException | None], None],
         on_stop: Callable[[], None],
         on_stopped: Callable[[], Awaitable[None]],
     ) -> None:
@@ -535,6 +550,7 @@ class ConnectionServer(web.Server):
         self.config = config
         self.absence = absence
         self.judge = judge
+        self.on_defect = on_defect
         self.refusals = Refusals(header_lines(config.http_response_headers))
         self.connection_count = 0
         self.arrivals = Arrivals(absence.clock, gates, self.refusals.busy)

@@ -339,7 +339,7 @@ class Middleware:
         except NodestateError as error:
             problem = problem_of(error)
             if problem is INTERNAL:
-                self._log_defect(call.request, route, error)
+                self.log_defect(call.request, error, route.name)
             reply = self._problem(problem, is_write=route.is_write)
             if problem.status == HTTPStatus.BAD_REQUEST:
                 reply.headers += warning_lines(call.warnings)
@@ -348,7 +348,7 @@ class Middleware:
             # The client has gone: aiohttp ends the connection.
             raise
         except Exception as error:  # noqa: BLE001  one request must not end the server
-            self._log_defect(call.request, route, error)
+            self.log_defect(call.request, error, route.name)
             return self._problem(INTERNAL, is_write=route.is_write)
         if route.name in SCHEDULED_ROUTES:
             warn_of_pause(call)
@@ -363,13 +363,13 @@ class Middleware:
         reply.headers += self._extra_headers
         return reply
 
-    def _log_defect(
-        self, request: web.BaseRequest, route: Route, error: Exception
+    def log_defect(
+        self, request: web.BaseRequest, error: BaseException | None, route: str = ""
     ) -> None:
         # Log neither path nor body: they may hold secrets.
         self._backend.logger.error(
             "request failed",
-            route=route.name,
+            route=route,
             method=request.method,
             request_id=self._request_id(request),
             exc_info=error,

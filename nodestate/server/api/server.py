@@ -50,6 +50,7 @@ def build_server(backend: HttpBackend) -> ConnectionServer:
         absence=Absence(backend.clock, is_cut_off),
         gates=middleware,
         judge=middleware.judge_malformed,
+        on_defect=middleware.log_defect,
         on_stop=middleware.stop,
         on_stopped=middleware.close,
     )

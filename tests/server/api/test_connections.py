@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from nodestate.server.api import connections, request as api_request
+from nodestate.server.api import connections, middleware, request as api_request
 from nodestate.server.api.connections import Connection
 from nodestate.server.calls.sockets import counted_address
 from tests.build import node_body
@@ -100,6 +100,27 @@ async def test_a_stopping_server_answers_requests_on_idle_and_new_connections(
                 assert (answer.status, answer.headers["connection"]) == (200, "close")
                 assert await reader.read() == b""
         await ending
+
+
+@pytest.mark.parametrize(
+    ("error", "is_logged"),
+    [(RuntimeError(), True), (TimeoutError(), True), (ConnectionResetError(), False)],
+)
+async def test_an_error_while_an_answer_is_written_is_logged_and_ends_the_answer(
+    api, monkeypatch, error, is_logged
+):
+    async def send_a_part(request, reply, *, now_s):
+        request.transport.write(b"HTTP/1.1 200")
+        raise error
+
+    monkeypatch.setattr(middleware, "send", send_a_part)
+
+    came = await exchange(api, request_bytes("GET", "/v1/var/hush?token=hush"))
+
+    logged = [line for line in api.logs if line["level"] == "error"]
+    assert came == b"HTTP/1.1 200"
+    assert [line["exc_info"] for line in logged] == [error] * is_logged
+    assert "hush" not in str(api.logs)
 
 
 async def test_idle_connections_do_not_delay_shutdown(api):

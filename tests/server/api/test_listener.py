@@ -57,6 +57,7 @@ def make_server(*, connections_max=10, **settings):
         absence=Absence(SystemClock(), lambda: False),
         gates=SimpleNamespace(is_overloaded=lambda: False, kind_of_start=bytes),
         judge=lambda error: (Reply(400, b"", Body(b"")), 0),
+        on_defect=lambda request, error: None,
         on_stop=lambda: None,
         on_stopped=nothing_left,
     )
