@@ -48,6 +48,24 @@ async def test_checks_are_still_reported_after_a_missed_healthy_deadline(node, s
     assert seen == [(False, one) for one in (UNSET, "recovering", "passing", "failing")]
 
 
+@pytest.mark.parametrize("sleep_s", [31, 8 * 3600])
+@pytest.mark.parametrize(("code", "is_healthy"), [(200, True), (500, False)])
+@virtual
+async def test_the_healthy_deadline_begins_anew_after_a_sleep(
+    node, site, monkeypatch, sleep_s, code, is_healthy
+):
+    site.start(node, allocation(service()))
+    await site.until(35, 500)
+
+    clock, awake_s = node.machine.clock, node.machine.clock.monotonic_s
+    monkeypatch.setattr(clock, "monotonic_s", lambda: awake_s() + sleep_s)
+    await site.until(70, 500)
+    assert site.verdict is None
+
+    await site.until(106, code)
+    assert told(node) == (is_healthy, UNSET)
+
+
 @virtual
 async def test_passing_checks_are_not_reported_while_a_task_has_not_started(node, site):
     site.start(node, allocation(service(), other="start_s=60", update=SOON))

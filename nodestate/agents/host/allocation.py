@@ -16,7 +16,7 @@ from nodestate.agents.host.drivers.interface import Command
 from nodestate.agents.host.health.checks import Checks
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.lifecycle import inputs, stalls
-from nodestate.agents.host.lifecycle.health import CheckSummary, judged
+from nodestate.agents.host.lifecycle.health import CheckSummary, awaits_verdict, judged
 from nodestate.agents.host.lifecycle.record import (
     AllocationRecord,
     RunPhase,
@@ -45,6 +45,10 @@ from nodestate.wire.agent_proxy import ResourceUsage
 PUBLISH_S_MAX: Final = SAVE_S_MAX + 1
 """Longest wait for a record to be saved before it is reported. The save may queue behind
 another."""
+LOOK_S: Final = 10.0
+"""How often the time is read while a healthy deadline runs."""
+SLEEP_S_MIN: Final = 30.0
+"""If two such readings are further apart, the machine has slept."""
 FENCED_SAVE_S_MAX: Final = 0.5
 """Longest wait for a save once `stop_on_client_after` has run out. The servers allow no extra time
 for a save before they replace the allocation."""
@@ -87,6 +91,7 @@ class HostAllocation(Work):
         """When this agent finished looking for tasks that an earlier agent left running."""
         self._has_its_turn = False
         self._freed_s = math.inf
+        self._looked_s = math.inf
         """When the wait for an earlier allocation (`Assignment.waits_for`) ended."""
         self._lookups: dict[tuple[str, ...], asyncio.Task[None]] = {}
         """For each stop in `NextSteps.delayed`, the search for other instances of its services."""
@@ -222,6 +227,7 @@ class HostAllocation(Work):
         for runner in self._runners.values() if self.record.is_sought else ():
             runner.take_up(group)
         while True:
+            self._follow_sleep()
             if not self.record.is_sought:
                 self._taken_up_s = min(self._taken_up_s, recorder.now().monotonic_s)
             variables = self._variables()
@@ -240,8 +246,19 @@ class HostAllocation(Work):
                 self._runners[name].take(act, group)
             stall_due_s = self._follow_stalled_start()
             due_s = min(steps.due_s, self.checks.due_s, stall_due_s)
+            if awaits_verdict(self.record):
+                due_s = min(due_s, self._looked_s + LOOK_S)
             wait_s = max(due_s - recorder.now().monotonic_s, TIMER_GRAIN_S)
             await recorder.until(news.is_set, wait_s)
+
+    def _follow_sleep(self) -> None:
+        """Let the healthy deadline begin anew if the machine has slept, as after the agent's restart.
+
+        A task that was starting has slept too, and a verdict now would fail its deployment.
+        """
+        looked_s, self._looked_s = self._looked_s, self.recorder.now().monotonic_s
+        if self._looked_s - looked_s > SLEEP_S_MIN and awaits_verdict(self.record):
+            self.recorder.put(replace(self.record, judged_from_s=None))
 
     def _follow_stalled_start(self) -> float:
         """Fail the allocation if a hung disk holds up its start and it can be replaced elsewhere.

@@ -96,6 +96,11 @@ def judged(
     return replace(record, health=verdict), math.inf
 
 
+def awaits_verdict(record: AllocationRecord) -> bool:
+    """Say whether the time to the healthy deadline is running."""
+    return record.judged_from_s is not None and not is_judged(record.health)
+
+
 def _standing(
     record: AllocationRecord,
     known: DeploymentStatus,
