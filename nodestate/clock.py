@@ -106,6 +106,25 @@ class Wakeup:
         return self._future
 
 
+class AwakeTime:
+    """A monotonic time for the limits of a loop that polls, which a machine's sleep cannot run out.
+
+    The time between two readings counts as `GAP_S_MAX` at most.
+    """
+
+    GAP_S_MAX: Final = 30.0
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._read_s = self._awake_s = clock.monotonic_s()
+
+    def now_s(self) -> float:
+        read_s = self._clock.monotonic_s()
+        self._awake_s += min(read_s - self._read_s, self.GAP_S_MAX)
+        self._read_s = read_s
+        return self._awake_s
+
+
 class Backoff:
     """Exponential back-off: each pause is twice the last, from `min_s` up to `max_s`.
 

@@ -192,6 +192,14 @@ async def test_a_check_that_fails_after_the_restart_stops_job_restart(agents, fl
 
 
 @pytest.mark.slow
+async def test_a_sleep_of_the_machine_does_not_run_out_the_healthy_deadline(agents):
+    agents.group["Update"] = UPDATE | {"HealthyDeadline": 60 * SECOND}
+    agents.monotonic_s = lambda: agents.now_s + (8 * 3600 if agents.now_s > 2 else 0)
+
+    assert (await agents.restart()).code == 0
+
+
+@pytest.mark.slow
 async def test_a_check_result_from_the_second_of_the_task_start_does_not_count(agents):
     def fate(since_s, at_s):
         return {**recovers(since_s, at_s), "check": check("success", at_s + 1.9)}

@@ -172,6 +172,22 @@ async def test_the_roll_command_does_not_run_until_allocations_have_really_stopp
     assert fleet.node("web1").is_draining == (not flags)
 
 
+async def test_a_sleep_of_the_machine_runs_out_no_timeout(fleet):
+    fleet.limits["web"] = 0
+    fleet.stubborn.add("web1")
+    task = fleet.start("web1")
+    await fleet.until(lambda: fleet.node("web1").is_draining)
+    for _ in range(5):
+        await fleet.round()
+
+    fleet.api.clock.suspend(8 * 3600)
+    for _ in range(5):
+        await fleet.round()
+    fleet.stubborn.clear()
+
+    assert ((await fleet.play(task)).code, fleet.rebooted) == (0, ["web1"])
+
+
 @pytest.mark.parametrize(("flags", "code"), [((), 1), (("-ignore-system",), 0)])
 async def test_a_roll_waits_for_system_jobs_to_stop_unless_ignore_system_is_given(
     empty, flags, code

@@ -30,6 +30,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import bar, counted, shell_quoted, short_id
 from nodestate.cli.times import days_as_hours
 from nodestate.client import Client, Query
+from nodestate.clock import AwakeTime
 from nodestate.errors import (
     NodestateError,
     OutcomeUnknownError,
@@ -191,6 +192,7 @@ class _Restart:
         self._may_complete = self._job.type in {JobType.BATCH, JobType.SYSBATCH}
         self._requests = asyncio.Semaphore(REQUESTS_MAX)
         self._done: list[_Watched] = []
+        self._awake = AwakeTime(session.clock)
         self._waiting_since_s = 0.0
         self._failure_count = 0
         self._unchecked_groups: set[str] = set()
@@ -403,7 +405,7 @@ class _Restart:
     async def _wait_for_health(self, batch: Sequence[_Watched], total: int) -> None:
         """Poll the batch until, in one round, every allocation is healthy, failed or skipped."""
         session = self._session
-        self._waiting_since_s = session.clock.monotonic_s()
+        self._waiting_since_s = self._awake.now_s()
         before = sum(one.is_healthy for one in self._done)
         while alive := [one for one in batch if not (one.failure or one.is_skipped)]:
             await self._for_each(self._look_at, alive)
@@ -422,7 +424,7 @@ class _Restart:
             awaited = f"an answer ({error})"
             if not (is_temporary(error) or _was_not_delivered(error)):
                 watched.failure, watched.error = f"cannot be followed: {error}", error
-        update, now_s = watched.update, self._session.clock.monotonic_s()
+        update, now_s = watched.update, self._awake.now_s()
         watched.is_healthy = False
         if watched.failure:
             return

@@ -36,6 +36,7 @@ from nodestate.cli.roll.roll_scope import Scope
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import bar, counted, short_id
 from nodestate.client import Client, NodeChangedError, Query, Read
+from nodestate.clock import AwakeTime
 from nodestate.errors import NodestateError, ResponseError, is_temporary, system_reason
 from nodestate.model.conditions import NODE_UNREACHABLE
 from nodestate.model.holds import AGENT, hold_of, hold_text
@@ -253,6 +254,7 @@ class Roll:
         self.failures: list[str] = []
         self._session = session
         self._clock = session.clock
+        self._awake = AwakeTime(session.clock)
         self._nodes = client.nodes
         self._options = options
         external_ids = {one.id for one in (*targets, *done) if one.is_external}
@@ -382,7 +384,7 @@ class Roll:
         elif unusual is not None and unusual.status != NodeStatus.READY:
             raise StopError(f"{target.label} is {unusual.status}")
         else:
-            began_s = self._clock.monotonic_s()
+            began_s = self._awake.now_s()
             obstacle = await self._lack_of_room(target, fleet)
             while NODE_UNREACHABLE in obstacle and not self._is_over(
                 began_s, SUSPICION_S_MAX
@@ -452,7 +454,7 @@ class Roll:
         # A roll that only holds its next node may itself be waiting for this one.
         has_begun = any(one.has_begun for one in others)
         limit_s = self._options.drain_s_max if has_begun else TELL_S
-        began_s, index = self._clock.monotonic_s(), 0
+        began_s, index = self._awake.now_s(), 0
         while not (self._is_ending or self._is_over(began_s, limit_s)):
             read = partial(self._scope.read, _after(index), _UNUSUAL)
             fleet, index = await self._ask(read)
@@ -502,7 +504,7 @@ class Roll:
         also counts the allocations of jobs that the token may not read. A drain that waits for a
         broken replacement stops the roll.
         """
-        spec, began_s, index = self._options.drain, self._clock.monotonic_s(), 0
+        spec, began_s, index = self._options.drain, self._awake.now_s(), 0
         told_s = looked_s = well_s = free_s = began_s
         last_count, unwell = 0, ""
         limit_s = self._options.drain_s_max + spec.deadline / NANOSECONDS
@@ -532,13 +534,13 @@ class Roll:
             if staying and not view.draining:
                 raise StopError("its drain was cancelled")
             if not any(one.waits_for == "receiver" for one in groups):
-                free_s = self._clock.monotonic_s()
+                free_s = self._awake.now_s()
             elif not spec.deadline and self._is_over(free_s, RECEIVER_S_MAX):
                 raise StopError(_NO_RECEIVER)
             if count != last_count or not unwell:
-                well_s, last_count = self._clock.monotonic_s(), count
+                well_s, last_count = self._awake.now_s(), count
             if looks:
-                looked_s = self._clock.monotonic_s()
+                looked_s = self._awake.now_s()
                 unwell = self._check_work(view, well_s, is_held=True)
             left = f"{counted(count, 'allocation')} left"
             why = "".join(
@@ -548,7 +550,7 @@ class Roll:
             if self._is_over(began_s, limit_s):
                 raise StopError(f"{left} after -drain-timeout{why}")
             if self._is_over(told_s, TELL_S):
-                told_s = self._clock.monotonic_s()
+                told_s = self._awake.now_s()
                 self._say(target, left + why)
             self._doing[target.label] = f"draining, {left}"
             self._draw()
@@ -571,7 +573,7 @@ class Roll:
         """
         if target.is_external:
             return
-        began_s, index = self._clock.monotonic_s(), 0
+        began_s, index = self._awake.now_s(), 0
         while not (self.failures or self._options.ignores_health):
             read = self._nodes.drain_view(target.id, query=_after(index), missing=True)
             found = await self._ask(read.answer)
@@ -605,7 +607,7 @@ class Roll:
 
     async def _await_last_attempt(self, target: Target) -> None:
         """Wait until the program of an earlier, killed run has ended, and the node is ready."""
-        began_s = self._clock.monotonic_s()
+        began_s = self._awake.now_s()
         while pid := living_pid(self._orphans.get(target.id, "")):
             text = f"the command of the last run is still at work (pid {pid})"
             if self._is_over(began_s, self._options.command_s_max):
@@ -641,7 +643,7 @@ class Roll:
         await self._note(target, Step.RETURN)
 
     async def _await_return(self, target: Target) -> None:
-        options, began_s = self._options, self._clock.monotonic_s()
+        options, began_s = self._options, self._awake.now_s()
         before = await self._progress_on(target)
 
         def lack(node: Node, hold: Hold) -> str:
@@ -668,13 +670,13 @@ class Roll:
 
         `lack` returns what is still wrong with the node, or "" if it is in order.
         """
-        began_s = good_since_s = self._clock.monotonic_s()
+        began_s = good_since_s = self._awake.now_s()
         index, last = 0, None
         while True:
             found, hold = await self._read_held(target, index)
             text, index = lack(found.value, hold), found.index
             if (text, hold.ready_index) != last:
-                good_since_s, last = self._clock.monotonic_s(), (text, hold.ready_index)
+                good_since_s, last = self._awake.now_s(), (text, hold.ready_index)
             if not text and self._is_over(good_since_s, settle_s):
                 return
             text = text or "it has not been ready for -settle"
@@ -817,7 +819,7 @@ class Roll:
         A check-and-set conflict is retried too. Any other error, or one that lasts for
         `SERVERS_S_MAX`, is raised as `StopError`.
         """
-        began_s = self._clock.monotonic_s()
+        began_s = self._awake.now_s()
         while True:
             try:
                 answer = await ask()
@@ -838,7 +840,7 @@ class Roll:
                 return answer
 
     def _is_over(self, began_s: float, limit_s: float) -> bool:
-        return self._clock.monotonic_s() - began_s >= limit_s
+        return self._awake.now_s() - began_s >= limit_s
 
     def _say(self, target: Target, text: str, *, doing: str = "") -> None:
         """Write a line about a node, unless it repeats the last one."""
