@@ -296,7 +296,7 @@ SCANS_OF_ALL_NODES = {
     "fsm/settings.py _pools_in_use": BEFORE_EXTERNAL,
     "fsm/settings.py decide_raise_version": BEFORE_EXTERNAL,
     "server/leader/node_rules.py _MatchCache.matching": PINNED,
-    "fsm/clock_steps.py last_stamp": "once for a restore or an import",
+    "fsm/clock_steps.py last_stamp": "once, if the log has no command",
     "planning/fleet.py _Partition.at": "reads its own copy of the ordinary nodes",
     "planning/node_rules.py _closings": PINNED,
     "planning/views.py JobView.__init__": "a job's view is given only ordinary nodes",

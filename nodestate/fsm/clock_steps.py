@@ -5,20 +5,24 @@ Each keeps the time that it had left. Rules that count from a record's timestamp
 `State.in_present` instead.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from operator import attrgetter
+from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.fsm import drains
 from nodestate.fsm.disconnects import restore_index
-from nodestate.fsm.nodes import availability
+from nodestate.fsm.nodes import CLUSTER, availability
 from nodestate.fsm.registry import decides
 from nodestate.fsm.state import State
-from nodestate.model.clock_steps import STEPS_KEPT_MAX, ClockStep, Sighting
+from nodestate.model import conditions
+from nodestate.model.clock_steps import STEP_NS_MIN, STEPS_KEPT_MAX, ClockStep, Sighting
 from nodestate.model.command import StepClock
 from nodestate.model.deployment import DeploymentGroup
 from nodestate.model.encoding import TIME_NS_MAX
+from nodestate.model.evaluation import Evaluation
 from nodestate.model.event import (
     DeploymentCounted,
     EvaluationUpdated,
@@ -28,35 +32,44 @@ from nodestate.model.event import (
     SettingUpdated,
 )
 from nodestate.model.node import DrainStrategy, Node, NodeKey
-from nodestate.model.settings import CLOCK, ClockSteps
+from nodestate.model.settings import CLOCK, ClockSteps, Setting
 from nodestate.model.text import NANOSECONDS, Timestamp
+
+_OF_SERVERS: Final = frozenset({CLUSTER, drains.SUBSYSTEM, conditions.SUBSYSTEM})
+"""The subsystems of the node events that have the cluster's time, and not an agent's."""
 
 
 def break_index(state: State) -> int:
     """Return the index of the last restore or step; no earlier decision of a leader counts."""
-    steps = state.clock_steps
-    return max(restore_index(state), steps[-1].index if steps else 0)
+    logged = state.logged_steps
+    return max(restore_index(state), logged[-1].index if logged else 0)
+
+
+def stamps_in(records: Iterable[object]) -> Iterator[Sighting]:
+    """Yield the times that nodes, evaluations and steps have recorded, each with its entry's index.
+
+    The greatest stands for the time of a state whose log is not at hand, such as a backup. A
+    `modify_time` would not do: it may stay ahead after a clock is mended.
+    """
+    for one in records:
+        if isinstance(one, Node):
+            for event in one.events:
+                if event.subsystem in _OF_SERVERS and event.timestamp.ns:
+                    yield Sighting(event.create_index, event.timestamp.ns)
+        elif isinstance(one, Evaluation) and one.create_time:
+            yield Sighting(one.create_index, one.create_time)
+        elif isinstance(one, ClockSteps) and one.steps:
+            # A restore caps the index of this record, but not the indexes inside it.
+            yield Sighting(one.modify_index, one.steps[-1].after_ns)
 
 
 def last_stamp(state: State) -> Sighting | None:
-    """Return the newest time that a node, an evaluation, a deployment or a step has recorded.
-
-    That stands for the time of a state whose log is not at hand, such as a backup.
-    """
-    events = (node.events[-1] for node in state.nodes.values() if node.events)
-    last_steps = state.clock_steps[-1:]
-    stamps = chain(
-        (Sighting(one.create_index, one.timestamp.ns) for one in events),
-        (Sighting(x.modify_index, x.modify_time) for x in state.evaluations.values()),
-        (Sighting(x.modify_index, x.modify_time) for x in state.deployments.values()),
-        # A restore caps the index of the steps' record, but not the indexes inside it.
-        (Sighting(state.settings[CLOCK].modify_index, x.after_ns) for x in last_steps),
-    )
-    return max((one for one in stamps if one.at_ns > 0), default=None)
+    tables = state.nodes.values(), state.evaluations.values(), state.settings.values()
+    return max(stamps_in(chain(*tables)), default=None)
 
 
 @decides(StepClock)
-def decide_reported_step(state: State, command: StepClock, index: int) -> list[Event]:
+def decide_clock_step(state: State, command: StepClock, index: int) -> list[Event]:
     """Log the step. A second report of it is void, like every decision from before a step."""
     step = ClockStep(
         index=index,
@@ -64,18 +77,45 @@ def decide_reported_step(state: State, command: StepClock, index: int) -> list[E
         before_ns=command.before_ns,
         after_ns=command.at_ns,
     )
-    return decide_clock_step(state, step)
+    return _stepped(state, step, logged=(*state.logged_steps, step))
 
 
-def decide_clock_step(state: State, step: ClockStep) -> list[Event]:
-    known = state.settings.get(CLOCK, ClockSteps(create_index=step.index))
-    steps = (*state.clock_steps, step)[-STEPS_KEPT_MAX:]
-    events: list[Event] = [
-        SettingUpdated(replace(known, steps=steps, modify_index=step.index))
+def decide_restored_steps(
+    state: State, restored: State, saved: Sighting | None, at_ns: int, index: int
+) -> list[Event]:
+    """Return the events that make the time since `saved` a step of `restored`.
+
+    The logged steps stay those of `state`.
+    """
+    if saved is not None and abs(at_ns - saved.at_ns) > STEP_NS_MIN:
+        step = ClockStep(
+            index=index, before_index=index - 1, before_ns=saved.at_ns, after_ns=at_ns
+        )
+        return _stepped(restored, step, logged=state.logged_steps)
+    if restored.logged_steps == state.logged_steps:
+        return []
+    return [
+        SettingUpdated(replace(_record(restored, index), logged=state.logged_steps))
     ]
+
+
+def _stepped(
+    state: State, step: ClockStep, *, logged: tuple[ClockStep, ...]
+) -> list[Event]:
+    record = replace(
+        _record(state, step.index),
+        steps=(*state.clock_steps, step)[-STEPS_KEPT_MAX:],
+        logged=logged[-STEPS_KEPT_MAX:],
+        modify_index=step.index,
+    )
+    events: list[Event] = [SettingUpdated(record)]
     for key in sorted(state.draining_keys.keys() | state.doubted_keys.keys()):
         events += _moved_node(key, state.nodes[key], step)
     return [*events, *_moved_deployments(state, step), *_moved_delays(state, step)]
+
+
+def _record(state: State, index: int) -> Setting:
+    return state.settings.get(CLOCK, ClockSteps(create_index=index, modify_index=index))
 
 
 def _shifted(due: Timestamp, step: ClockStep) -> Timestamp:

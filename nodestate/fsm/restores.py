@@ -16,7 +16,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm.clock_steps import decide_clock_step, last_stamp
+from nodestate.fsm.clock_steps import decide_restored_steps
 from nodestate.fsm.locks import keep_leases
 from nodestate.fsm.one_time_tokens import void_one_time_tokens
 from nodestate.fsm.registry import EVOLVE
@@ -25,7 +25,6 @@ from nodestate.fsm.snapshot import StateLoader, version_of_head
 from nodestate.fsm.state import BOOTSTRAP_KEY, VARIABLES, State
 from nodestate.fsm.summaries import decide_children_recounted
 from nodestate.fsm.variables import keep_removals, keep_rotation
-from nodestate.model.clock_steps import STEP_NS_MIN, ClockStep
 from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
@@ -37,7 +36,7 @@ from nodestate.model.holds import SHUTDOWN, hold_of, is_pinned
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey, job_text
 from nodestate.model.node import BUILT_IN_POOLS, ELIGIBLE, Node
 from nodestate.model.outcome import RefusalCode, Refused, invalid
-from nodestate.model.settings import CLOCK, EarlyJob, StateVersion
+from nodestate.model.settings import EarlyJob, StateVersion
 from nodestate.model.versions import (
     CLOCK_STEPS_VERSION,
     DEPLOYMENTS_VERSION,
@@ -235,7 +234,7 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     """Replace the state's tables with the restored ones, and carry over what must survive.
 
     These survive: the tables with `is_restored=False`, the keys' expiry mark, the ACL bootstrap,
-    the locks that are held, the rotations and removals of root keys, and the steps of the cluster's
+    the locks that are held, the rotations and removals of root keys, and the logged steps of the
     time. But all one-time tokens are removed.
 
     Raises `SnapshotError` if the pieces are not a whole state, or its version is too new.
@@ -273,7 +272,9 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     if state.version >= SAFE_RESTORES_VERSION:
         keep_rotation(state, restored, command.at_ns, index)
     if state.version >= CLOCK_STEPS_VERSION:
-        _step_to_present(state, restored, command.at_ns, index)
+        saved, at_ns = restore.loader.saved_stamp, command.at_ns
+        for moved in decide_restored_steps(state, restored, saved, at_ns, index):
+            EVOLVE[type(moved)](restored, moved)
     keep_leases(state, restored, index)
     void_one_time_tokens(state)  # their ACL tokens are being replaced
     state.replace_tables(restored)
@@ -282,23 +283,6 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     unknown = {table.name for table in state.tables if table.since > version}
     state.indexes.update({name: index for name in state.indexes if name not in unknown})
     state.restore = None
-
-
-def _step_to_present(state: State, restored: State, at_ns: int, index: int) -> None:
-    """Give the restored state this cluster's steps, and one more for the backup's age.
-
-    The backup's own steps have the indexes of another log, and the history has this cluster's times.
-    """
-    saved = last_stamp(restored)
-    restored.settings.pop(CLOCK, None)
-    if CLOCK in state.settings:
-        restored.put(State.settings, state.settings[CLOCK])
-    if saved is not None and abs(at_ns - saved.at_ns) > STEP_NS_MIN:
-        step = ClockStep(
-            index=index, before_index=index - 1, before_ns=saved.at_ns, after_ns=at_ns
-        )
-        for event in decide_clock_step(restored, step):
-            EVOLVE[type(event)](restored, event)
 
 
 def _note_early_jobs(restored: State, saved: StateVersion) -> None:

@@ -15,9 +15,11 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
+from nodestate.fsm.clock_steps import stamps_in
 from nodestate.fsm.packing import NodePacker, NodeUnpacker
 from nodestate.fsm.state import NODES, State
 from nodestate.fsm.tables import Item, Table
+from nodestate.model.clock_steps import Sighting
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import Node
@@ -191,6 +193,8 @@ class StateLoader:
         """The uncapped `modify_index` of each node rule and rule case, by table name and key."""
         self.saved_submit_indexes: dict[JobKey, int] = {}
         """The `submit_index` of each parameterized job, not capped."""
+        self.saved_stamp: Sighting | None = None
+        """With `index_max`: the state's `last_stamp`, which equal indexes would no longer show."""
 
     @property
     def saved_index(self) -> int:
@@ -281,6 +285,8 @@ class StateLoader:
                 key: x.submit_index for key, x in items if x.is_parameterized
             }
         if index_max is not None:
+            stamps = [self.saved_stamp, *stamps_in(record for _, record in items)]
+            self.saved_stamp = max(filter(None, stamps), default=None)
             items = [(key, _capped(record, index_max)) for key, record in items]
         table.load(self._state, items)
         # Sort a little with each piece: a restore calls `finish` in one entry, which cannot pause.

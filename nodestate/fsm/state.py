@@ -657,9 +657,15 @@ class State(Tables):
 
     @property
     def clock_steps(self) -> tuple[ClockStep, ...]:
-        """Return the last steps of the cluster's time, the oldest first."""
+        """Return the last steps of the cluster's time, as the records have met them."""
         setting = self.settings.get(CLOCK)
         return setting.steps if type(setting) is ClockSteps else ()
+
+    @property
+    def logged_steps(self) -> tuple[ClockStep, ...]:
+        """Return the last steps of the cluster's time, as the log has met them."""
+        setting = self.settings.get(CLOCK)
+        return setting.logged if type(setting) is ClockSteps else ()
 
     def in_present(self, at_ns: int, now_ns: int) -> int:
         """Return a record's timestamp, moved by the steps of the cluster's time since then.
@@ -676,9 +682,9 @@ class State(Tables):
         deadline would then be overdue at once.
         """
         setting = self.settings.get(CLOCK)
-        if type(setting) is not ClockSteps:
+        if type(setting) is not ClockSteps or not setting.logged:
             return at_ns
-        last = setting.steps[-1]
+        last = setting.logged[-1]
         is_stale = last.before_ns <= at_ns + SLACK_NS < last.after_ns
         return at_ns + last.length_ns if is_stale else at_ns
 

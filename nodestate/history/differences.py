@@ -21,10 +21,12 @@ from nodestate.model.allocation import (
     TaskState,
     failure_text,
 )
+from nodestate.model.clock_steps import format_step
 from nodestate.model.encoding import JSON
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node import Condition, Node, NodeEvent
 from nodestate.model.secrets import holds_secrets
+from nodestate.model.settings import ClockSteps, Setting
 from nodestate.model.text import NO_TIME
 from nodestate.wire.history import FieldChange
 
@@ -68,8 +70,13 @@ def differences(before: Any, after: Any) -> tuple[FieldChange, ...]:
     `before` is `None` for a new record. A node's events mostly repeat its other fields, so they are
     shown only if nothing else changed. An allocation whose task fails or restarts gets an extra
     field `Failure` with the cause, because the event that has the cause may be one of many, or may
-    have come with an earlier report.
+    have come with an earlier report. The steps of the cluster's time are shown by the lengths of
+    the new ones.
     """
+    if type(after) is ClockSteps:
+        known = before.logged if before else ()
+        new = [format_step(one.length_ns) for one in after.logged if one not in known]
+        return (_change("Step", None, ", ".join(new)),)
     if before is None and isinstance(after, msgspec.Struct):
         return tuple(
             _change(name, None, getattr(after, attribute))
@@ -88,9 +95,9 @@ def differences(before: Any, after: Any) -> tuple[FieldChange, ...]:
     return found if found or type(after) is not Node else (*_events("", before, after),)
 
 
-def shows_new(record_type: type) -> bool:
+def shows_new(record_type: object) -> bool:
     """Say whether `differences` shows anything of a new record of this type."""
-    return record_type in _OF_NEW
+    return record_type in _OF_NEW or record_type == Setting
 
 
 def _setbacks(allocation: Allocation) -> int:

@@ -210,7 +210,7 @@ class Timeline:
             if kind.table is not None
         }
         self._indexes = history.state.indexes.copy()
-        self._clock_steps = history.state.clock_steps
+        self._clock_steps = history.state.logged_steps
         self._in_memory: dict[int, Chunk] = {}
         self._cached: OrderedDict[int, Chunk] = OrderedDict()
         self._erasures = Erasures(history.state)

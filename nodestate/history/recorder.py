@@ -32,6 +32,7 @@ from nodestate.history.chunks import Batch, Entry, Indexed, Packed, Span, Stored
 from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE, Erasures
 from nodestate.history.file import Bounds, HistoryFile, cost_of
 from nodestate.history.kinds import MEMBERS, RESTORE
+from nodestate.model.clock_steps import in_present
 from nodestate.model.command import (
     SERVER,
     AskOfMember,
@@ -677,9 +678,10 @@ class History:
         if now_ns is None:
             return 0
         oldest_ns = now_ns - int(self._age_s_max * NANOSECONDS)
+        steps = self.state.logged_steps
 
         def is_old(span: Span) -> bool:
-            latest_ns = span.latest_ns and self.state.in_present(span.latest_ns, now_ns)
+            latest_ns = span.latest_ns and in_present(steps, span.latest_ns, now_ns)
             return latest_ns < oldest_ns
 
         old = [*takewhile(is_old, self.spans)]

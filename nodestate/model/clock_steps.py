@@ -79,7 +79,7 @@ def _stretches(steps: Sequence[ClockStep], now_ns: int) -> Iterator[_Stretch]:
     watched_ns = 0
     for step in reversed(steps):
         yield _Stretch(step.after_ns, end_ns, watched_ns)
-        # A restore's step begins at the backup's time, which may be before the previous step.
+        # The time may also have gone back by less than a step.
         watched_ns += max(end_ns - step.after_ns, 0)
         end_ns = step.before_ns
     yield _Stretch(-math.inf, end_ns, watched_ns)
@@ -95,6 +95,10 @@ def in_present(steps: Sequence[ClockStep], at_ns: int, now_ns: int) -> int:
     distance_min_ns = math.inf
     for start_ns, end_ns, watched_since_ns in _stretches(steps, now_ns):
         shift_ns = now_ns - watched_since_ns - end_ns
+        if start_ns == -math.inf and len(steps) == STEPS_KEPT_MAX:
+            # A step back may have undone a step that is forgotten. Alone, it would make all that
+            # came before older by its length.
+            shift_ns = max(shift_ns, 0)
         if start_ns - SLACK_NS <= at_ns <= end_ns + SLACK_NS:
             return at_ns + shift_ns
         edge_ns = int(min(max(at_ns, start_ns), end_ns))

@@ -69,11 +69,17 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
 
 
 class ClockSteps(Record, frozen=True, kw_only=True, tag=CLOCK):
-    """The last steps of the cluster's time, the oldest first. A restore keeps them."""
+    """The last steps of the cluster's time, the oldest first.
+
+    The two lists differ only after a restore, which replaces the records but not the history.
+    """
 
     kind: ClassVar[str] = CLOCK
 
     steps: Annotated[tuple[ClockStep, ...], Since(CLOCK_STEPS_VERSION)] = ()
+    """The steps between the records' times: those of a restored backup, its age, and all since."""
+    logged: Annotated[tuple[ClockStep, ...], Since(CLOCK_STEPS_VERSION)] = ()
+    """The steps between the times of this cluster's log, and so of its history."""
     create_index: Annotated[int, Since(CLOCK_STEPS_VERSION)] = 0
     modify_index: Annotated[int, Since(CLOCK_STEPS_VERSION)] = 0
 

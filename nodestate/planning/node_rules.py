@@ -30,7 +30,7 @@ from nodestate.fsm.waits import overdue_after_ns
 from nodestate.model.command import SERVER, Census, SetRuleStanding, TakeRuleStep
 from nodestate.model.holds import HOLDS_MAX, hold_of, placed_holds
 from nodestate.model.job import JobKey
-from nodestate.model.node import ConditionStatus, Node, NodeKey, NodeStatus
+from nodestate.model.node import Condition, ConditionStatus, Node, NodeKey, NodeStatus
 from nodestate.model.node_rule import (
     Action,
     NodeRule,
@@ -153,6 +153,11 @@ def pinned(state: State) -> State:
     return view
 
 
+def since_ns(state: State, condition: Condition, now_ns: int) -> int:
+    """Return the time from which a rule's `For` and `RecoverAfter` count."""
+    return state.in_present(condition.since.ns, now_ns)
+
+
 def judge_rule(
     state: State,
     rule: NodeRule,
@@ -200,9 +205,7 @@ def judge_rule(
             findings.append(Finding(key, Phase.EXCUSED, "opened by hand"))
         elif is_left_for_dead(rule, nodes[key], known):
             findings.append(Finding(key, Phase.PENDING, "the node is down"))
-        elif (
-            due_ns := state.in_present(condition.since.ns, now_ns) + rule.for_
-        ) > now_ns:
+        elif (due_ns := since_ns(state, condition, now_ns) + rule.for_) > now_ns:
             findings.append(Finding(key, Phase.PENDING, due_ns=due_ns))
         else:
             due.append((nodes[key].is_silent, due_ns, key))
@@ -341,15 +344,10 @@ def _held(
         if case.has_relapsed:
             text = f"closed {len(case.closed_at)} times; release it by hand"
             return Finding(key, Phase.NEEDS_PERSON, text)
-        if (
-            condition
-            and (
-                due_ns := state.in_present(condition.since.ns, now_ns)
-                + rule.recover_after
-            )
-            > now_ns
-        ):
-            return Finding(key, Phase.RECOVERING, due_ns=due_ns)
+        if condition:
+            due_ns = since_ns(state, condition, now_ns) + rule.recover_after
+            if due_ns > now_ns:
+                return Finding(key, Phase.RECOVERING, due_ns=due_ns)
         text = "recovered" if condition else "the condition was cleared"
         release = Finding(key, Phase.RECOVERING, text, Step.RELEASE)
         return _after_repair(state, case, release, now_ns)

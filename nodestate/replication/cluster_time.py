@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 import structlog
+from msgspec import UNSET, UnsetType
 
 from nodestate.clock import Clock, wait_or_set
 from nodestate.config.settings import ServerConfig
@@ -144,13 +145,14 @@ class _Answer(msgspec.Struct, frozen=True, array_like=True):
 
     `wall_ns` is its machine's clock. `cluster_ns` is the cluster's time, or `None` if the server
     does not know it yet. Only in that case is `logged_ns` set, to the last timestamp in its log.
-    `watched` is the newest sighting of a leader that the server knows of.
+    `watched` is the newest sighting of a leader that the server knows of. A server of release
+    0.14.0 leaves it out.
     """
 
     wall_ns: int
     cluster_ns: int | None
     logged_ns: int
-    watched: Sighting | None = None
+    watched: Sighting | UnsetType | None = UNSET
 
 
 _ANSWER: Final = msgspec.msgpack.Decoder(_Answer)
@@ -280,8 +282,14 @@ class Timekeeper:
         cluster_ns = answer.cluster_ns
         cluster = None if cluster_ns is None else self._span(cluster_ns, asked_s)
         self._readings[peer_id] = _Reading(asked_s, wall, cluster, answer.logged_ns)
-        self.watched.note(answer.watched)
         self._adjust()
+        if answer.watched is not UNSET:
+            self.watched.note(answer.watched)
+        elif self._clock.is_set():
+            # Such a peer notes nothing while it leads. Without this sighting, an upgrade would end
+            # with a step as long as its last term.
+            applied_index = self._replica.applied_index()
+            self.watched.note(Sighting(applied_index, self._clock.now_ns()))
         self._has_read.set()
 
     def _span(self, time_ns: int, asked_s: float) -> Span:

@@ -41,7 +41,7 @@ class WatchedTime:
 
     def _newest(self) -> Sighting | None:
         """Return the newest sighting. A step that was logged since counts as one."""
-        steps = self._view.state().clock_steps
+        steps = self._view.state().logged_steps
         if steps and self.noted is not None:
             self.note(Sighting(steps[-1].index, steps[-1].after_ns))
         return self.noted

@@ -259,6 +259,18 @@ def test_doctor_warns_of_a_server_whose_clock_is_skewed(skew_s, side):
 
 
 @pytest.mark.slow
+def test_a_step_of_the_time_is_named_only_to_a_permitted_caller():
+    with simulated_cluster(1, settings={"acl_enabled": True}) as cluster:
+        token = cluster.client.acl.bootstrap().secret_id
+        with cluster.pause():
+            time.sleep(60)
+        time.sleep(2)
+
+        assert "+1m" in doctor(cluster.url, "-token", token)["clock-step"]["Title"]
+        assert "clock-step" not in doctor(cluster.url).checks
+
+
+@pytest.mark.slow
 def test_differing_state_digests_are_critical(monkeypatch):
     def own_steps(digester, state):
         form, (table, _), *rest = yield from steps(digester, state)

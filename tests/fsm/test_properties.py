@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, Phase, find, given, settings, strategies as st
 
-from nodestate.fsm import machine, restores
+from nodestate.fsm import clock_steps, machine
 from nodestate.fsm.state import EVALUATIONS, NODES
 from nodestate.model.command import (
     AdmitAgents,
@@ -121,13 +121,15 @@ def test_a_reloaded_state_applies_later_entries_like_the_original(
     state = apply_all(worked_state(version), applying)
     decoded, loaded = decode_state(encode_state(state)), load(pieces_of(state))
     assert pieces_of(loaded) == pieces_of(state)
-    with patch.object(restores, "STEP_NS_MIN", math.inf):  # the backup's age is no step
+    with patch.object(clock_steps, "STEP_NS_MIN", math.inf):  # its age is no step
         restored = apply_all(
             new_state(version=version), restoring(state), first_index=100
         )
     expected = apply_all(worked_state(version), applying)
-    if version >= CLOCK_STEPS_VERSION:
-        expected.settings.pop(CLOCK, None)
+    if version >= CLOCK_STEPS_VERSION and expected.logged_steps:
+        expected.settings[CLOCK] = msgspec.structs.replace(
+            expected.settings[CLOCK], logged=()
+        )
     expected.indexes = dict(restored.indexes)
     set_offset(expected, max(restored.indexes.values()))
 

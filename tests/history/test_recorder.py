@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
+from nodestate.fsm import machine
 from nodestate.fsm.state import State
 from nodestate.history import chunks, recorder
 from nodestate.history.kinds import KINDS
@@ -533,6 +534,37 @@ async def test_a_step_of_the_time_adds_nothing_to_the_historys_age(start):
     kept.clock.pause(0.2 * DAY_S)
     await kept.rest()
     assert (await kept.page()).begins.index >= before["before_index"]
+
+
+async def test_a_backup_from_a_clock_that_was_ahead_adds_nothing_to_the_historys_age(
+    start,
+):
+    kept = start(history_age_s_max=DAY_S)
+    await kept.write(2)
+    now_ns = kept.clock.now_ns()
+    saved = new_state()
+    machine.apply(saved, 1, register(at_ns=now_ns + 9 * DAY_S * 10**9))
+
+    for command in restoring(saved):
+        kept.apply(replace(command, at_ns=now_ns))
+    await kept.rest()
+
+    assert kept.history.state.clock_steps
+    assert (await kept.page()).begins.index == 0
+
+
+async def test_the_history_shows_the_length_of_each_step(start):
+    kept = start()
+    await kept.write(1)
+    for by_s in 3600, -60:
+        before = {"before_index": kept.index, "before_ns": kept.clock.now_ns()}
+        kept.clock.set_ahead(by_s)
+        kept.apply(StepClock(at_ns=kept.clock.now_ns(), **before))
+
+    changes = [entry.changes[0] for entry in (await kept.page()).entries[:2]]
+
+    shown = [[(x.name, x.before, x.after) for x in one.fields] for one in changes]
+    assert shown == [[("Step", None, "-1m0s")], [("Step", None, "+1h0m0s")]]
 
 
 # Secrets

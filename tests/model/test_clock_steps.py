@@ -3,6 +3,7 @@
 import pytest
 
 from nodestate.model.clock_steps import (
+    STEPS_KEPT_MAX,
     ClockStep,
     certain_now_ns,
     format_step,
@@ -61,6 +62,15 @@ def test_an_age_has_only_the_watched_time():
             at,
             now,
         )
+
+
+def test_a_correction_that_outlasts_its_step_makes_nothing_older():
+    later = [
+        (1000 * number, 1000 * number + 100) for number in range(1, STEPS_KEPT_MAX)
+    ]
+    steps = steps_of((YEAR + 100, 100), *later)
+
+    assert in_present(steps, ns(-50), ns(1000 * STEPS_KEPT_MAX)) == ns(-50)
 
 
 def test_a_step_forward_is_certain_after_an_hour_of_watched_time():

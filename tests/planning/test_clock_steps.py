@@ -3,13 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.clock_steps import last_stamp
+from nodestate.fsm.clock_steps import break_index, last_stamp
 from nodestate.fsm.machine import VOID_DECISION
 from nodestate.fsm.waits import wait_end_ns
 from nodestate.model.clock_steps import STEPS_KEPT_MAX
-from nodestate.model.command import ReleaseHold, SetHold, StepClock
+from nodestate.model.command import EmitNodeEvents, ReleaseHold, SetHold, StepClock
 from nodestate.model.deployment import FAILED_DEADLINE
-from nodestate.model.node import DrainStrategy
+from nodestate.model.node import DrainStrategy, NodeEvent
+from nodestate.model.text import Timestamp
 from nodestate.model.versions import CLOCK_STEPS_VERSION, LATEST_VERSION
 from nodestate.planning.garbage import plan_garbage
 from tests.build import SECOND_NS, set_version
@@ -214,7 +215,26 @@ def test_the_age_of_a_restored_backup_is_a_step(by_s, saved_version):
     restore(cluster, saved)
 
     assert cluster.drain_left_s() == 600  # by the backup's last write
-    assert len(load(pieces_of(cluster.state)).clock_steps) == 2
+    reloaded = load(pieces_of(cluster.state))
+    assert (len(reloaded.clock_steps), len(reloaded.logged_steps)) == (1, 1)
+
+
+@either_way
+def test_a_restored_record_is_as_old_as_it_was_in_the_backup(by_s):
+    cluster = running(doubting.job()).deregister().after(0).after(1800).step(by_s)
+    saved = load(pieces_of(cluster.state))
+    cluster.wait(2 * HOUR_S)
+    cluster.step(HOUR_S)
+    other = Stepping()
+    other.now_ns += 2 * YEAR_S * SECOND_NS
+
+    for one in cluster, other:
+        restore(one, saved)
+
+        one.wait(1799)
+        assert one.garbage() is None
+        one.wait(1)
+        assert one.garbage()
 
 
 @pytest.mark.parametrize(
@@ -230,12 +250,46 @@ def test_a_young_backup_or_an_old_state_gets_no_step(version, age_s):
     assert (cluster.state.clock_steps, cluster.drain_left_s()) == ((), 600 - age_s)
 
 
-def test_a_backups_own_steps_are_not_restored():
+@pytest.mark.parametrize("age_s", [0, HOUR_S])
+def test_the_steps_of_a_longer_log_void_no_decision_after_a_restore(age_s):
     other = draining().step(YEAR_S)
+    cluster = Stepping()
+    cluster.now_ns = other.now_ns + age_s * SECOND_NS
+
+    restore(cluster, other.state)
+
+    assert break_index(cluster.state) == cluster.index < other.index
+    assert (cluster.state.logged_steps, cluster.drain_left_s()) == ((), 500)
+
+
+@pytest.mark.parametrize("is_written_since", [False, True])
+def test_what_a_clock_that_was_ahead_has_stamped_is_not_a_backups_time(
+    is_written_since,
+):
+    other = draining().step(YEAR_S)
+    other.register(service("new")).lead().step(-YEAR_S)
+    if is_written_since:
+        other.add(roomy(2))
     cluster = Stepping()
     cluster.now_ns = other.now_ns + HOUR_S * SECOND_NS
 
     restore(cluster, other.state)
 
-    assert [one.index for one in cluster.state.clock_steps] == [cluster.index]
     assert cluster.drain_left_s() == 500
+
+
+def test_an_agents_clock_does_not_give_a_backup_its_time():
+    cluster = draining()
+    key, ahead = cluster.key(1), Timestamp(cluster.now_ns + YEAR_S * SECOND_NS)
+    cluster.accept(
+        EmitNodeEvents(
+            at_ns=cluster.now_ns,
+            key=key,
+            secret_sha256=cluster.state.node_secrets[key],
+            events=(NodeEvent(message="Healthy", subsystem="Driver", timestamp=ahead),),
+        )
+    )
+
+    restore(cluster, load(pieces_of(cluster.state)))
+
+    assert cluster.drain_left_s() == 600

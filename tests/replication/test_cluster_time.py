@@ -3,6 +3,7 @@
 import asyncio
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from hypothesis import given, strategies as st
 
@@ -10,6 +11,7 @@ from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS
 from nodestate.errors import NoLeaderError
+from nodestate.model.clock_steps import Sighting
 from nodestate.model.text import NANOSECONDS
 from nodestate.replication.cluster_time import (
     APART_NS_MAX,
@@ -139,6 +141,24 @@ async def test_once_the_time_is_set_each_peer_is_asked_once_per_poll(cluster, le
     await asyncio.sleep(5 * POLL_S)
 
     assert answer.call_count == pytest.approx(5 * peer_count, abs=peer_count)
+
+
+@pytest.mark.slow
+@with_cluster()
+async def test_the_time_under_a_leader_of_the_last_release_is_no_step(
+    cluster, leader, follower
+):
+    def old_answer():
+        now_ns = leader.clock.now_ns()
+        return msgspec.msgpack.encode((now_ns, now_ns, 0))
+
+    leader.replica.peer_requests.plain_answers[CLOCK] = old_answer
+    watched = follower.timekeeper.watched
+    watched.note(Sighting(0, follower.clock.now_ns()))
+
+    await asyncio.sleep(35)
+
+    assert watched.unlogged_ns() == 0
 
 
 @either_way

@@ -25,15 +25,13 @@ class ConditionExpiry(LeaderService):
     """
 
     name = "conditions"
-    tables: tuple[str, ...] = (
-        NODES,
-        SETTINGS,
-    )  # the settings have the steps of the time
+    # The settings have the steps of the time.
+    tables: tuple[str, ...] = (NODES, SETTINGS)
 
     @override
     async def look(self) -> float | None:
         term = self._term
-        now_ns = self._term.clock.now_ns()
+        now_ns = term.clock.now_ns()
         open_ends = (
             (until_ns, key)
             for until_ns, key in term.view.state().condition_ends

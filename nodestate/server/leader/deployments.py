@@ -51,7 +51,7 @@ class DeploymentWatcher(LeaderService):
         if not state.active_deployment_ids:
             return IDLE_S_MAX
         began_s = clock.monotonic_s()
-        now_ns = self._term.clock.now_ns()
+        now_ns = clock.now_ns()
         work = plan_deployments(state, now_ns, self._guard, self._awaits_heartbeat)
         due = await in_slices(work, clock)
         took_s = clock.monotonic_s() - began_s
@@ -65,14 +65,14 @@ class DeploymentWatcher(LeaderService):
             return 0.0
         if due.next_deadline_ns is None:
             return IDLE_S_MAX
-        left_ns = max(0, due.next_deadline_ns - self._term.clock.now_ns())
+        left_ns = max(0, due.next_deadline_ns - clock.now_ns())
         return min(IDLE_S_MAX, left_ns / NANOSECONDS)
 
     async def _advance(self, ids: Sequence[str]) -> bool:
         """Propose these deployments' next steps; say whether the command was accepted."""
         term = self._term
         command = AdvanceDeployments(
-            at_ns=self._term.clock.now_ns(),
+            at_ns=term.clock.now_ns(),
             asked_by=SERVER,
             ids=tuple(ids),
             seed=term.ids.new_seed(),

@@ -61,7 +61,7 @@ class Doubts(LeaderService):
         """End the doubts that are over, checking one batch of nodes per turn of the event loop."""
         clock = self._term.clock
         state = self._term.view.state()
-        now_ns = self._term.clock.now_ns()
+        now_ns = clock.now_ns()
         if self._generation != state.generation:
             # The term is new, or the state was restored: no node has had a chance to return.
             self._generation = state.generation

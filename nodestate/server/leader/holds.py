@@ -6,7 +6,6 @@ from typing import Final, override
 
 from nodestate.clock import in_slices
 from nodestate.fsm.state import NODES, SETTINGS
-from nodestate.model.clock_steps import Sighting
 from nodestate.model.command import SERVER, EndHolds
 from nodestate.model.node import Hold, NodeKey
 from nodestate.model.outcome import Accepted
@@ -28,28 +27,28 @@ class HoldExpiry(LeaderService):
     """
 
     name = "holds"
-    tables: tuple[str, ...] = (
-        NODES,
-        SETTINGS,
-    )  # the settings have the steps of the time
+    # The settings have the steps of the time.
+    tables: tuple[str, ...] = (NODES, SETTINGS)
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
-        self._began = Sighting(term.view.applied_index(), term.clock.now_ns())
-        """The start of this term, or the last step of the cluster's time if that is later."""
+        self._began_ns = term.clock.now_ns()
+        """The start of this term, or when it met its last step of the cluster's time."""
+        self._last_steps = term.view.state().clock_steps[-1:]
 
     @override
     async def look(self) -> float | None:
         term = self._term
-        for step in term.view.state().clock_steps[-1:]:
-            self._began = max(self._began, Sighting(step.index, step.after_ns))
-        now_ns = self._term.clock.now_ns()
+        now_ns = term.clock.now_ns()
+        last_steps = term.view.state().clock_steps[-1:]
+        if last_steps != self._last_steps:
+            self._began_ns, self._last_steps = now_ns, last_steps
         due, next_end_ns = await in_slices(self._find_due(now_ns), term.clock)
         if due:
             end = partial(self._end, now_ns)
             return 0.0 if await self._guard.each(due, of_node, end) else None
         self._guard.end_retries()
-        left_s = (next_end_ns - self._term.clock.now_ns()) / NANOSECONDS
+        left_s = (next_end_ns - term.clock.now_ns()) / NANOSECONDS
         await term.clock.sleep(max(0.0, min(REST_S, left_s)))
         return max(0.0, left_s - REST_S)
 
@@ -81,10 +80,10 @@ class HoldExpiry(LeaderService):
         """Return when the hold ends, which is normally its `until`.
 
         The hold of a node that has shut down (`hold.wait`) also lasts for a grace period from
-        `_began`. The servers may have been off too, and the node needs time to boot.
+        `_began_ns`. The servers may have been off too, and the node needs time to boot.
         """
         grace_ns = round(self._term.config.failover_heartbeat_ttl_s * NANOSECONDS)
-        earliest_ns = self._began.at_ns + min(hold.wait, grace_ns) if hold.wait else 0
+        earliest_ns = self._began_ns + min(hold.wait, grace_ns) if hold.wait else 0
         return max(hold.until.ns, earliest_ns)
 
     async def _end(self, now_ns: int, keys: Sequence[NodeKey]) -> bool:

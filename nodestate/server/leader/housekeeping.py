@@ -215,7 +215,7 @@ class GarbageCollector(LeaderService):
             began_s = clock.monotonic_s()
             state = self._term.view.state()
             read_index = self._term.view.applied_index()
-            now_ns = self._term.clock.now_ns()
+            now_ns = clock.now_ns()
             work = plan_garbage(state, now_ns, ages, guard=self._guard, sweep=sweep)
             command = await in_slices(work, clock)
             if command is None:

@@ -163,7 +163,7 @@ class RuleKeeper(LeaderService):
         view = self._term.view
         clock = self._term.clock
         began_s = clock.monotonic_s()
-        done = _Pass(self._term.clock.now_ns() + round(IDLE_S_MAX * NANOSECONDS))
+        done = _Pass(clock.now_ns() + round(IDLE_S_MAX * NANOSECONDS))
         if not view.state().node_rules:
             self._cache.close()  # without rules, no write should pay for the cache
             self._drains.want([])
@@ -212,7 +212,7 @@ class RuleKeeper(LeaderService):
             return
         began_s = term.clock.monotonic_s()
         view = pinned(state)
-        now_ns = self._term.clock.now_ns()
+        now_ns = term.clock.now_ns()
         matching = await in_slices(self._cache.matching(view, rule), term.clock)
         work = judge_rule(view, rule, matching, now_ns, self._guard)
         plan = await in_slices(work, term.clock)

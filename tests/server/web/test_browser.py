@@ -354,6 +354,7 @@ def test_the_change_feed_merges_only_related_changes_into_one_line(server, page)
         entry(27, "allocation", "web.main[1]", *failed),
         entry(28, "job", "web", "Stop", False, True),
         entry(29, "job", "db", "Stop", False, True),
+        entry(30, "setting", "clock", "Step", None, "+8h0m0s"),
         entry(90, "node", "later", *closed, reason="fan"),
     ]
     page.goto(server.url + EMPTY_PAGE)
@@ -369,6 +370,7 @@ def test_the_change_feed_merges_only_related_changes_into_one_line(server, page)
 
     assert told == [
         "later,other closed",
+        "The cluster's time made a step",
         "db stopped",
         "web stopped",
         "web.main[1],web.main[0] failed",

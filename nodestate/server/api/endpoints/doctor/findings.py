@@ -772,7 +772,7 @@ def _clock_steps(facts: Facts) -> Iterator[Finding]:
             advice="That follows a sleep, a time without a leader, a restore or a set clock."
             " Drains and deployments have kept the time that they had left, but tokens and"
             " holds follow the clock. To see when:",
-            command="nodestate history -kind setting",
+            command="nodestate history -kind setting,restore",
         )
 
 

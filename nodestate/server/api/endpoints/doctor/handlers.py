@@ -175,7 +175,7 @@ def _facts(
         is_permitted=is_permitted,
         is_local=backend.is_local,
         faults=faults,
-        clock_steps=state.clock_steps if is_current else (),
+        clock_steps=state.clock_steps if is_current and is_permitted else (),
         scheme="https" if config.has_http_tls else "http",
         configured_addresses=tuple(one.http for one in config.servers if one.http),
     )

@@ -28,7 +28,7 @@ from nodestate.model.node import INELIGIBLE, ConditionStatus, NodeKey, NodeStatu
 from nodestate.model.node_rule import Action, NodeRule, Standing, case_key
 from nodestate.model.service import FAILING, PASSING
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped
-from nodestate.planning.node_rules import pinned
+from nodestate.planning.node_rules import pinned, since_ns
 from nodestate.server.api.shapes import encode
 from nodestate.server.calls.rule_filters import RuleFilter
 from nodestate.system.metrics import prometheus_labels
@@ -375,10 +375,7 @@ def _waiting(state: State, rule: NodeRule, now_ns: int) -> Steps[list[NodeKey]]:
     def is_waiting(key: NodeKey) -> bool:
         node, case = state.nodes[key], state.rule_cases.get(case_key(rule.name, key))
         condition = ailment_of(rule, node, case)
-        if (
-            condition is None
-            or state.in_present(condition.since.ns, now_ns) + rule.for_ > now_ns
-        ):
+        if condition is None or since_ns(state, condition, now_ns) + rule.for_ > now_ns:
             return False
         is_settled = is_held(state, case) or is_left_for_dead(rule, node, case)
         return not is_settled and wanted.matches(node)
