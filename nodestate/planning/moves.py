@@ -224,7 +224,7 @@ class _Judge:
             return one.client_status == COMPLETE and one.job_type.runs_to_completion
         if one.job_type.runs_to_completion:
             return True
-        unchanged_ns = self._now_ns - one.modify_time
+        unchanged_ns = self._now_ns - state.in_present(one.modify_time, self._now_ns)
         if one.job_type.is_daemon and first_verdict(one) is None:
             # Only deployments judge a system job's health, so there may never be a verdict. Running
             # is not enough: an allocation that is about to crash also runs at first.

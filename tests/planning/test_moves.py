@@ -14,7 +14,9 @@ from nodestate.model.allocation import (
     TaskEvent,
     TaskState,
 )
+from nodestate.model.clock_steps import ClockStep
 from nodestate.model.job import DEFAULT_UPDATE, JobType, MigrateStrategy
+from nodestate.model.settings import ClockSteps
 from nodestate.planning.moves import groups_without_room, missing_work
 from tests import build
 from tests.build import SECOND_NS, allocation, evaluation, key, new_state, node
@@ -154,6 +156,18 @@ def test_the_groups_policies_decide_how_long_a_replacement_is_awaited(
 )
 def test_an_ended_migrating_or_unrelated_allocation_is_no_replacement(fields):
     assert Moved().put(**fields).missing() == [("old", "scheduler", None)]
+
+
+@pytest.mark.parametrize("by_ns", [3600 * SECOND_NS, -3600 * SECOND_NS])
+@pytest.mark.parametrize(("fields", "count"), [(SETTLED, 0), (YOUNG, 1)])
+def test_a_step_of_the_time_adds_nothing_to_a_replacements_healthy_time(
+    by_ns, fields, count
+):
+    moved = Moved(SYSTEM).put(**fields | {"modify_time": fields["modify_time"] - by_ns})
+    step = ClockStep(before_ns=NOW_NS - by_ns, after_ns=NOW_NS)
+    moved.state.put(State.settings, ClockSteps(steps=(step,)))
+
+    assert len(moved.missing()) == count
 
 
 def test_a_canary_is_replaced_by_a_canary():

@@ -756,19 +756,19 @@ def _clock(server: ServerFacts, _: Facts) -> Iterator[Finding]:
 
 
 def _clock_steps(facts: Facts) -> Iterator[Finding]:
-    """Name the newest steps of the last hour. Their ages count only watched time."""
+    """Name the newest steps of the last hour that leaders have watched."""
     end_s, age_s = facts.now_s, 0.0
     told = []
     for step in reversed(facts.clock_steps[-STEPS_SHOWN_MAX:]):
         age_s += max(end_s - step.after_ns / 1e9, 0.0)
         end_s = step.before_ns / 1e9
         if age_s <= RECENT_STEP_S_MAX:
-            told.append(f"{format_step(step.length_ns)} ({_duration(age_s)} ago)")
+            told.append(format_step(step.length_ns))
     if told:
         yield Finding(
             check="clock-step",
             severity=NOTE,
-            title=f"The cluster's time has made a step: {', '.join(told)}",
+            title=f"The cluster's time has made a step: {', after '.join(told)}",
             advice="That follows a sleep, a time without a leader, a restore or a set clock."
             " Drains and deployments have kept the time that they had left, but tokens and"
             " holds follow the clock. To see when:",
