@@ -127,7 +127,7 @@ class DirectSender:
         method, route = _VARIABLE_ROUTES[verb]
         call = DirectCall(asked, path, "", f"/v1/var/{path}", method, body)
         limit_s = asked.config.propose_timeout_s + KEYS_S_MAX
-        keys, mark = self._cluster.keys, self._cluster.keys.mark()
+        mark = self._cluster.keys.mark()
 
         async def serve() -> tuple[int, HttpReply]:
             reply = await serve_route(route, call)
@@ -137,9 +137,7 @@ class DirectSender:
             if verb is VariableVerb.PUT:
                 command = getattr(self._judge.body_at(index), "command", None)
                 assert isinstance(command, commands.PutVariable)
-                members = asked.administration.membership().members
-                voters = [one.server_id for one in members if one.is_voter]
-                keys.on_acknowledged(command.variable.key_id, voters, mark)
+                self._judge_key(asked, command.variable.key_id, index, mark)
             return index, reply
 
         try:
@@ -151,6 +149,22 @@ class DirectSender:
             answer = answer_of(problem.status, problem.outcome.decode())
             return Answered(answer, body=problem.text.encode())
         return Answered(answer_of(reply.status, ""), index, reply.body.plain)
+
+    def _judge_key(
+        self, asked: SimulatedServer, key_id: str, index: int, mark: int
+    ) -> None:
+        """Check the key of the entry at `index`, which `asked` is acknowledging.
+
+        A server that lags may do so after a later entry has removed the key. The state machine
+        allows that only once no variable needs the key.
+        """
+        for server in self._cluster.running_servers():
+            removed = server.replica.state().removed_root_keys.get(key_id)
+            if removed is not None and removed.modify_index > index:
+                return
+        members = asked.administration.membership().members
+        voters = [one.server_id for one in members if one.is_voter]
+        self._cluster.keys.on_acknowledged(key_id, voters, mark)
 
     async def send_lock(
         self, server: str, path: str, query: str, body: bytes, key: str
@@ -175,14 +189,12 @@ class DirectSender:
         """Rotate the root key through the route's handler; check that a majority has the key."""
         path, query = "/v1/operator/keyring/rotate", "full" if is_full else ""
         call = DirectCall(asked, "", query, path, "PUT", b"")
-        keys, mark = self._cluster.keys, self._cluster.keys.mark()
+        mark = self._cluster.keys.mark()
 
         async def serve() -> None:
             reply = await variables.rotate_root_key(call)
-            members = asked.administration.membership().members
-            voters = [one.server_id for one in members if one.is_voter]
-            key_id = msgspec.json.decode(reply.body.plain)["Key"]["KeyID"]
-            keys.on_acknowledged(key_id, voters, mark)
+            key = msgspec.json.decode(reply.body.plain)["Key"]
+            self._judge_key(asked, key["KeyID"], key["CreateIndex"], mark)
             self._judge.count("root keys rotated")
 
         limit_s = asked.config.propose_timeout_s + KEYS_S_MAX

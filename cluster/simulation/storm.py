@@ -175,6 +175,7 @@ async def _play(
         await _demand_progress(stage)
     await contenders.demand_freedom()
     if scenario.has_jobs and not judge.violations:
+        await _add_missing(stage)
         await jobs.demand_rest(scenario.quiet_ms / 1000)
     if scenario.quiet_ms and (scenario.has_hosts or not scenario.has_jobs):
         judge.unjudged[QUIET] = "quiet_ms needs has_jobs, and no real agents"
@@ -331,6 +332,19 @@ async def _demand_progress(stage: SimulatedStage) -> None:
             return
     lacking = "a member does not catch up" if cluster.leader() else "there is no leader"
     cluster.judge.blame(PROGRESS, lacking)
+
+
+async def _add_missing(stage: SimulatedStage) -> None:
+    """Add the servers that were removed, and that another fault kept from joining again.
+
+    Agents still call such a server, which holds each heartbeat for longer than the lab's short TTL.
+    """
+    members = {one.server_id for one in stage.members()}
+    for name in stage.names:
+        leader = stage.leader()
+        if leader and name not in members and stage.is_running(name):
+            await stage.administer(leader, "add", name)
+            await _demand_votes(stage)
 
 
 async def _demand_variables(stage: SimulatedStage) -> None:

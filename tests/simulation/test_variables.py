@@ -2,13 +2,15 @@
 what goes wrong.
 """
 
+import asyncio
+
 import pytest
 
 from cluster.checkers.keys import KEYS_KEPT, KeyJudge
 from cluster.checkers.raft import Judge
 from cluster.checkers.servers import PROGRESS, RENEWED
 from cluster.scenario import Scenario, Step
-from cluster.simulation import storm
+from cluster.simulation import sender, storm
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.stage import SimulatedStage
 from cluster.workload.operations import (
@@ -156,6 +158,21 @@ def test_a_full_rotation_that_never_ends_is_found(monkeypatch):
 
 
 REMOVAL = RemoveKeys(at_ms=1800, op=5, server="server3")
+
+
+def test_a_write_may_be_acknowledged_after_its_key_is_removed(monkeypatch):
+    serve = sender.serve_route
+
+    async def answer_late(route, call):
+        reply = await serve(route, call)
+        await asyncio.sleep(1 if route == "variable.write" else 0)
+        return reply
+
+    monkeypatch.setattr(sender, "serve_route", answer_late)
+
+    played = play_rotation(REMOVAL)
+
+    assert (played.violations, played.counts["root keys removed"]) == ((), 1)
 
 
 def test_a_restored_key_outlives_the_replay_of_its_removal():
