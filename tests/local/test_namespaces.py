@@ -73,3 +73,15 @@ def test_a_cluster_is_found_on_a_system_without_namespaces(cluster, monkeypatch)
         found = find_running([cluster.servers[0].http], print)
 
         assert found.pids() == {"server1": process.pid}
+
+
+def test_no_process_is_woken_for_a_keeper_in_another_pid_namespace(
+    cluster, monkeypatch
+):
+    process = Mock()
+    monkeypatch.setattr("psutil.Process", process)
+
+    with kept(cluster, *UNSHARE, "--pid", "--fork"):
+        cluster.wake_keeper()
+
+    process.assert_not_called()

@@ -197,9 +197,9 @@ def test_a_majority_of_wrong_clocks_moves_the_time_of_writes(terminal):
     until(lambda: re.search("(?s)leads.*1h0m0s behind", terminal.run("doctor", None)))
     assert behind_s() < 1800
     terminal.run("local skew-clock follower -by -1h")
-    until(lambda: behind_s() > 1800)
+    assert behind_s() > 1800
     terminal.run("local heal")
-    until(lambda: behind_s() < 1800)
+    assert behind_s() < 1800
 
 
 @pytest.mark.release

@@ -1,4 +1,4 @@
-"""Tests the commands of `nodestate local` while `up` is not ready yet, or is suspended."""
+"""Tests the commands of `nodestate local` that wait, or meet an `up` that is unready or suspended."""
 
 import signal
 import sys
@@ -6,6 +6,7 @@ import sys
 import psutil
 import pytest
 
+from nodestate.client import SyncClient
 from nodestate.local.cluster import CONFIGS, LocalCluster
 from tests.cli.conftest import run_command
 from tests.local.running import DONE_S, running_up
@@ -75,3 +76,14 @@ def test_status_names_a_suspended_up_and_commands_that_need_up_wake_it(tmp_path)
             assert up.process.wait(DONE_S) == 0
         finally:
             up.process.send_signal(signal.SIGCONT)
+
+
+def test_a_fault_of_clocks_and_its_healing_return_once_the_step_is_logged(tmp_path):
+    with running_up(tmp_path, "-servers=1") as up:
+        until(lambda: "version.raise" in local(up.addresses, "log"))
+        with SyncClient(up.addresses) as client:
+            for line, step in ("skew-clock server1 -by 90m", "+1h30m"), ("heal", "-1h"):
+                local(up.addresses, line)
+
+                titles = (one.title for one in client.status.doctor().findings)
+                assert f"made a step: {step}" in "".join(titles)

@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.clock_steps import break_index, last_stamp
+from nodestate.fsm.clock_steps import break_index, last_stamp, stamps_in
 from nodestate.fsm.machine import VOID_DECISION
 from nodestate.fsm.waits import wait_end_ns
 from nodestate.model.clock_steps import STEPS_KEPT_MAX
 from nodestate.model.command import EmitNodeEvents, ReleaseHold, SetHold, StepClock
 from nodestate.model.deployment import FAILED_DEADLINE
-from nodestate.model.node import DrainStrategy, NodeEvent
+from nodestate.model.node import DrainStrategy, Node, NodeEvent
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import CLOCK_STEPS_VERSION, LATEST_VERSION
 from nodestate.planning.garbage import plan_garbage
@@ -293,3 +293,9 @@ def test_an_agents_clock_does_not_give_a_backup_its_time():
     restore(cluster, load(pieces_of(cluster.state)))
 
     assert cluster.drain_left_s() == 600
+
+
+def test_a_node_event_without_a_time_is_no_stamp():
+    event = NodeEvent(subsystem="Cluster", create_index=9)
+
+    assert list(stamps_in([Node(events=(event,))])) == []

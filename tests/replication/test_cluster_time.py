@@ -161,6 +161,14 @@ async def test_the_time_under_a_leader_of_the_last_release_is_no_step(
     assert watched.unlogged_ns() == 0
 
 
+@with_cluster(1)
+async def test_the_last_command_of_earlier_terms_is_none_of_this_term(cluster, leader):
+    index, term = (await write(leader)).index, leader.replica.status().term
+
+    assert leader.replica.last_command(before_term=term) is None
+    assert leader.replica.last_command(before_term=term + 1).applied_index == index
+
+
 @either_way
 @with_cluster(1)
 async def test_a_single_server_goes_by_its_own_clock(cluster, leader, by_s):

@@ -256,7 +256,6 @@ def test_no_acknowledged_write_is_lost_when_all_disks_fail(virtual):
 
 def test_only_a_majority_of_wrong_clocks_moves_the_time(virtual):
     def ahead_s(name):
-        time.sleep(5)
         return virtual.add_node(Name=name).events[0].timestamp.ns / 1e9 - time.time()
 
     with virtual.skew_clock("leader", seconds=3600):

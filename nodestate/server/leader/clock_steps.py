@@ -41,8 +41,6 @@ class StepWatcher(LeaderService):
 
     async def log_step(self) -> None:
         """Log the step that the time has made, if any; raises `NoLeaderError` if that fails."""
-        if self._watched.advance():
-            return
         async with self._turn:
             try:
                 await self._log_unless_logged()
@@ -53,7 +51,7 @@ class StepWatcher(LeaderService):
     async def _log_unless_logged(self) -> None:
         term = self._term
         watched = self._watched
-        # Another service may have had its turn first, and the time may make yet another step.
+        # The time may make yet another step while one is logged.
         while not watched.advance():
             # Until all servers know steps, a step waits, and decisions go on.
             version = max(term.view.state().version, self._known_version())

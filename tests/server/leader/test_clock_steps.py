@@ -5,8 +5,10 @@ from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.model.clock_steps import Sighting
+from nodestate.fsm.state import State
+from nodestate.model.clock_steps import ClockStep, Sighting
 from nodestate.model.command import RaiseVersion, StepClock
+from nodestate.model.settings import ClockSteps
 from nodestate.model.versions import CLOCK_STEPS_VERSION
 from nodestate.replication.watched_time import WatchedTime
 from tests.build import SECOND_NS, set_version
@@ -83,6 +85,21 @@ async def test_two_readings_are_a_step_if_they_are_over_30_s_apart(world, by_s, 
 
 
 @pytest.mark.usefixtures("services")
+async def test_a_decision_that_fails_after_a_step_is_tried_again_only_after_a_pause(
+    world,
+):
+    cluster = await running(world, service())
+    await cluster.drain(1, deadline_s=10).step(5)
+    world.clock.suspend(NIGHT_S)
+    await world.clock.step(3)
+
+    world.proposer.errors += [NoLeaderError("")] * 50
+    await world.clock.step(4)
+
+    assert 0 < len(world.proposer.errors) < 50
+
+
+@pytest.mark.usefixtures("services")
 async def test_a_time_without_a_leader_is_a_step(world):
     world.leadership.lose(None)
     await world.clock.step(40)
@@ -140,6 +157,15 @@ async def test_a_new_leader_trusts_its_log_only_if_nobody_has_a_sighting(
     watched, _ = watching(last_command, of_peers)
 
     assert await watched.before_step() == before
+
+
+async def test_after_a_restart_the_last_command_counts_and_not_an_older_step():
+    watched, _ = watching(last_command=seen(9, 100))
+    step = ClockStep(index=5, after_ns=50 * SECOND_NS)
+    watched._view.state().put(State.settings, ClockSteps(logged=(step,)))
+
+    assert not watched.advance()
+    assert await watched.before_step() == seen(9, 100)
 
 
 def test_the_watched_time_stands_still_at_a_step_and_is_unknown_to_a_lagging_state():

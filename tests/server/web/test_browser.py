@@ -370,7 +370,7 @@ def test_the_change_feed_merges_only_related_changes_into_one_line(server, page)
 
     assert told == [
         "later,other closed",
-        "The cluster's time made a step",
+        "clock made a step",
         "db stopped",
         "web stopped",
         "web.main[1],web.main[0] failed",

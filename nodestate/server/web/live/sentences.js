@@ -103,7 +103,6 @@ const NODE_PARTS = {
   Holds: "holds",
   Conditions: "conditions",
 };
-const SETTING_NAMES = { clock: "The cluster's time" };
 const FIELDS_TOLD_MAX = 3;
 /** The lines that one entry gets for its nodes with the same verb. */
 const VERB_LINES_MAX = 3;
@@ -194,8 +193,7 @@ function describe(raw, { Operation: operation, Reason: reason, formerLeader }) {
   const [, verb, sign = "job", explains] =
     RULES[kind]?.find(([fact]) => facts.some((one) => fact.test(one))) ?? [];
   const field = (name) => fields.findLast((one) => name.test(one.Name));
-  const names = { job: id, restore: "A snapshot", setting: SETTING_NAMES[id] };
-  const name = names[kind] ?? (raw.Name || id);
+  const name = { job: id, restore: "A snapshot" }[kind] ?? (raw.Name || id);
   const change = {
     ...{ kind, id, namespace, name, sign, reason, fields: raw.Fields, unshown: 0 },
     verb: verb ?? PLAIN_VERBS[action],
