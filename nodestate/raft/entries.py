@@ -178,11 +178,13 @@ def decode_body(body: bytes) -> Body:
     raise JournalError(f"entry of unknown kind {kind}: {FROM_NEWER_RELEASE}")
 
 
-def check_proposed(body: bytes) -> None:
-    """Check a body that a peer proposes, before it enters the log.
+def check_proposed(body: bytes) -> Envelope | Noop:
+    """Check a body that a peer proposes, before it enters the log; return it decoded.
 
     Raises JournalError if the body cannot be decoded: such an entry would stop every server.
     Raises RequestError if the body would set the members.
     """
-    if isinstance(decode_body(body), Formation | Configuration):
+    decoded = decode_body(body)
+    if isinstance(decoded, Formation | Configuration):
         raise RequestError("who the members are cannot be proposed by a member")
+    return decoded

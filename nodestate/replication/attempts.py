@@ -15,11 +15,13 @@ import msgspec
 
 from nodestate.errors import JournalError, NoLeaderError, RequestError, TooBusyError
 from nodestate.fsm.requests import OUTCOMES_MAX
+from nodestate.model.command import Command
 from nodestate.model.outcome import Origin, Outcome, RefusalCode, Refused
 from nodestate.raft import entries
 from nodestate.raft.core import NO_LEADER, Engine
 from nodestate.raft.messages import Proposal, ProposalReply
 from nodestate.replication.peers import Peers
+from nodestate.replication.watched_time import WatchedTime
 from nodestate.storage.journal import Journal
 
 
@@ -67,11 +69,12 @@ class Pending(msgspec.Struct, eq=False):
     `floor` is the lowest sequence that was waiting when this proposal began: the state machine
     may forget the outcomes of lower sequences. `attempt` is the open attempt, and
     `may_be_applied` says that an earlier attempt may be in the log. `resolved` is set once the
-    proposal is applied here.
+    proposal is applied here. A barrier has no `command`.
     """
 
     origin: Origin
     floor: int
+    command: Command | None = None
     attempt: Attempt | None = None
     may_be_applied: bool = False
     resolved: Resolved | None = None
@@ -298,12 +301,16 @@ REASON_LENGTH_MAX: Final = 1000
 
 
 class Appender:
-    """Appends proposals to the log, or sends them to the leader; call `attach` first."""
+    """Appends proposals to the log, or sends them to the leader; call `attach` first.
+
+    If it has `watched_time`, a leader takes only the commands that `WatchedTime.admits`.
+    """
 
     def __init__(self, proposals: PendingProposals, peers: Peers) -> None:
         self._proposals = proposals
         self._peers = peers
         self._engine: Engine | None = None
+        self.watched_time: WatchedTime | None = None
 
     def attach(self, engine: Engine, journal: Journal) -> None:
         """Set engine and journal, once this server belongs to a cluster."""
@@ -315,8 +322,8 @@ class Appender:
 
         Returns whether the entry was appended or sent. The result is false if no leader is known,
         if the leader is not connected in both directions, if this server is transferring its
-        leadership, or if its journal fails. Raises RequestError if the body is too large, and
-        TooBusyError if this server leads and has too much uncommitted.
+        leadership or does not admit the command's time, or if its journal fails. Raises RequestError
+        if the body is too large, and TooBusyError if this server leads and has too much uncommitted.
         """
         engine = self._engine
         if engine is None:
@@ -335,8 +342,8 @@ class Appender:
     def append_as_leader(self, attempt: Attempt, body: bytes, *, term: int) -> None:
         """Append the entry here; raises NoLeaderError unless this server leads in `term`.
 
-        Also raises it during a leadership transfer, and if the journal fails. Raises RequestError
-        and TooBusyError as `submit` does.
+        Also raises it whenever `submit` would return false on a leader. Raises RequestError and
+        TooBusyError as `submit` does.
         """
         engine = self._engine
         if engine is None or not engine.is_leader() or engine.term() != term:
@@ -349,6 +356,14 @@ class Appender:
 
         Raises RequestError and TooBusyError as `Engine.propose` does.
         """
+        watched, command = self.watched_time, attempt.pending.command
+        if (
+            watched is not None
+            and command is not None
+            and command.at_ns not in watched.admitted_ns
+            and not watched.admits(command)
+        ):
+            return False
         try:
             index, term = engine.propose(body)
             self._proposals.place(attempt, index, term)
@@ -366,10 +381,17 @@ class Appender:
         reason = NO_LEADER
         if self._engine is not None:
             try:
-                entries.check_proposed(proposal.body)
-                index, term = self._engine.propose(proposal.body)
-                self._engine.await_commit(peer_id, index)
-                reason = ""
+                body = entries.check_proposed(proposal.body)
+                watched = self.watched_time
+                if (
+                    watched is None
+                    or type(body) is not entries.Envelope
+                    or body.command.at_ns in watched.admitted_ns
+                    or (self._engine.is_leader() and watched.admits(body.command))
+                ):
+                    index, term = self._engine.propose(proposal.body)
+                    self._engine.await_commit(peer_id, index)
+                    reason = ""
             except (JournalError, NoLeaderError, RequestError) as error:
                 reason = str(error)[:REASON_LENGTH_MAX]
         self._peers.send(

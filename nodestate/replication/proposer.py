@@ -179,6 +179,10 @@ class LogProposer:
         checked = self._checked(command)
         if isinstance(checked, Refused):
             return checked
+        if not self._clock.is_steady:
+            self._clock.confirms(
+                checked.at_ns
+            )  # raises for a time from before a correction
         self._enter()
         started_at_s = self._clock.monotonic_s()
         proposals = self._replica.proposals
@@ -307,6 +311,7 @@ class LogProposer:
         command: Command | None,
         idempotency: IdempotencyKey | None,
     ) -> bytes:
+        pending.command = command
         if command is None:
             return entries.encode_barrier(pending.origin)
         return entries.encode_command(

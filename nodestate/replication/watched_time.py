@@ -3,7 +3,8 @@
 The leader notes a sighting each second, unless a step of the time is yet to be logged. Servers pass
 the newest sighting on with their clocks' readings (`cluster_time`). So a new leader can tell whether
 only it was away, or whether nobody was watching. No sighting is stored: after a restart of all
-servers, the log's last command stands for one.
+servers, the log's last command stands for one. For that, the leader appends no command with a time
+that it has not watched (`admits`).
 """
 
 from collections.abc import Awaitable, Callable
@@ -12,6 +13,8 @@ from nodestate.clock import Clock
 from nodestate.fsm.clock_steps import last_stamp
 from nodestate.interfaces import StateView
 from nodestate.model.clock_steps import STEP_NS_MIN, Sighting
+from nodestate.model.command import Command, RaiseVersion, StepClock
+from nodestate.model.versions import CLOCK_STEPS_VERSION
 
 
 class WatchedTime:
@@ -34,6 +37,8 @@ class WatchedTime:
         self._ask_majority = ask_majority
         self._last_command = last_command
         self.noted: Sighting | None = None
+        self.admitted_ns = range(0)
+        """On the leader: the timestamps for which `admits` need not be asked."""
 
     def note(self, sighting: Sighting | None) -> None:
         if sighting is not None and (self.noted is None or sighting > self.noted):
@@ -50,9 +55,26 @@ class WatchedTime:
         """On the leader: note the present time, unless a step may have come; say whether it was noted."""
         newest, now_ns = self._newest(), self._clock.now_ns()
         if newest is None or abs(now_ns - newest.at_ns) > STEP_NS_MIN:
+            self.admitted_ns = range(0)
             return False
         self.note(Sighting(self._view.applied_index(), now_ns))
+        self.admitted_ns = range(now_ns - STEP_NS_MIN, now_ns + STEP_NS_MIN)
         return True
+
+    def admits(self, command: Command) -> bool:
+        """On the leader: say whether a command may enter the log now.
+
+        A write with the new time must wait until the step is logged. Otherwise a restart of all
+        servers, or a clock that is mended at once, would leave the write in the log without its
+        step. A write with the old time must not follow the step, which has not moved its deadline.
+        A decision may be older, since a step makes it void.
+        """
+        if command.decided_index or isinstance(command, RaiseVersion | StepClock):
+            return True
+        # Version 0 is a state that has yet to be replayed.
+        if 0 < self._view.state().version < CLOCK_STEPS_VERSION:
+            return True
+        return self.advance() and command.at_ns in self.admitted_ns
 
     async def before_step(self) -> Sighting | None:
         """On the leader: return the last sighting before an unlogged step; `None` without a step.

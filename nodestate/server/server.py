@@ -208,7 +208,7 @@ class Server:
             metrics=metrics,
             logger=self._logger,
         )
-        watched_time = self._timekeeper.watched
+        watched_time = self.replica.appender.watched_time = self._timekeeper.watched
         if history is not None:
             history.watched_now_ns = watched_time.now_ns
         proposer = LogProposer(

@@ -503,7 +503,7 @@ async def _restore(
     write that arrives before the final entry makes the restore fail with 412.
     """
     backend = call.backend
-    restore_id, at_ns = backend.ids.new_id(), backend.clock.now_ns()
+    restore_id = backend.ids.new_id()
     try:
         begun_index = await _propose(
             call,
@@ -511,7 +511,7 @@ async def _restore(
                 restore_id=restore_id,
                 byte_count=uploaded.byte_count,
                 sha256=uploaded.sha256,
-                at_ns=at_ns,
+                at_ns=backend.clock.now_ns(),
             ),
         )
         number = 0
@@ -519,7 +519,10 @@ async def _restore(
             await _propose(
                 call,
                 AddRestorePiece(
-                    restore_id=restore_id, number=number, piece=piece, at_ns=at_ns
+                    restore_id=restore_id,
+                    number=number,
+                    piece=piece,
+                    at_ns=backend.clock.now_ns(),
                 ),
             )
             number += 1
