@@ -24,6 +24,7 @@ def mistakes_in(scenario: Scenario) -> Iterator[tuple[ops.Operation, str]]:
     # `run_job` puts work on such nodes.
     has_run_job = any(isinstance(one, ops.RunJob) for one in scenario.operations)
     needs_machines = scenario.has_aims or (scenario.has_hosts and has_run_job)
+    has_acls = scenario.has_hosts and scenario.settings.get("acl_enabled")
     machines: set[str] = set()
     numbers: set[int] = set()
     for one in sorted(scenario.operations, key=lambda one: one.at_ms):
@@ -34,6 +35,8 @@ def mistakes_in(scenario: Scenario) -> Iterator[tuple[ops.Operation, str]]:
                 one,
                 "with aims, or run_job beside machines or run_tasks, use add_machine",
             )
+        elif isinstance(one, ops.CreateToken) and not has_acls:
+            yield one, "a token needs real agents, and acl_enabled in the settings"
         elif isinstance(one, ops.AddMachine):
             if one.node in machines:
                 yield one, "that machine was added before"

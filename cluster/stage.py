@@ -217,6 +217,13 @@ class Stage(ABC):
     def move_clock(self, name: str, by_ms: int) -> Count: ...
 
     @abstractmethod
+    def sleep(self, by_ms: int, *, callbacks: int = 0) -> Count:
+        """Advance the wall clock and the monotonic clock of all servers, and none of their timers.
+
+        `callbacks` is as for `kill`.
+        """
+
+    @abstractmethod
     async def administer(self, name: str, errand: Errand, member: str = "") -> bool:
         """Send a server an operator's request, and return whether it succeeded."""
 

@@ -2,7 +2,7 @@
 
 `everything` checks a recorded history, of simulated or real servers, and returns `verdicts`. `raft`
 checks simulated servers from inside. `hosts`, `instances` and `liveness` are the places to start
-for the checks of nodestate's real agent on simulated machines.
+for the checks of nodestate's real agent on simulated machines. `clock_steps` checks deadlines.
 
 A promise is a property that is checked; a string constant has its wording. A judge is a class that
 follows a run and checks promises, and to blame is to record a violation. Many judges have the same

@@ -53,6 +53,7 @@ from nodestate.model.command import (
     Command,
     CompletedDrain,
     CompleteDrains,
+    EndHolds,
     MarkAllocations,
     RegisterJob,
     SetDrain,
@@ -85,6 +86,8 @@ ONCE: Final = "work is placed once"
 FINALITY: Final = "what has ended stays so"
 REST: Final = "work comes to rest"
 RECORDS: Final = "records of work agree"
+ENDING_SOON_NS: Final = 90 * 10**9
+"""Longer than any quiet time in which a cluster at rest is watched."""
 
 _Changed = AllocationPlaced | AllocationUpdated | AllocationMarked | AllocationReported
 GroupKey = tuple[JobKey, str]
@@ -144,6 +147,8 @@ class WorkJudge:
                         if not _drains_only_for_shutdown(before.nodes[key]):
                             self.drained[key] = strategy.ignore_system_jobs
                 case (NodeDrainUpdated(key=key), SetDrain()) | (NodePurged(key=key), _):
+                    self.drained.pop(key, None)
+                case NodeChanged(key=key, node=node), EndHolds() if not node.holds:
                     self.drained.pop(key, None)
                 case StateRestored(), _:
                     self.drained.clear()
@@ -491,6 +496,14 @@ def unfinished(
             yield from _missing(state, key, job, nodes)
 
 
+def ending_holds(state: State, now_ns: int) -> Iterator[str]:
+    """Yield the holds that end so soon that the cluster is not at rest before."""
+    for node in state.nodes.values():
+        for hold in node.holds or ():
+            if 0 < hold.until.ns < now_ns + ENDING_SOON_NS:
+                yield f"the hold of {hold.owner} on {node.name} is about to end"
+
+
 def state_in(snapshot: bytes) -> State:
     """Return the state in a real server's snapshot."""
     loader = StateLoader()
@@ -584,7 +597,7 @@ class Reference:
     def __init__(
         self,
         bodies: Mapping[int, Body],
-        observer: WorkJudge | None = None,
+        observers: Sequence[Callable[[Replayed], None]] = (),
         on_entry: Callable[[int, State, Sequence[Event]], None] = lambda *_: None,
     ) -> None:
         self.state = state = State()
@@ -592,12 +605,12 @@ class Reference:
         for index, body in sorted(bodies.items()):
             if not isinstance(body, Envelope):
                 continue
-            before = state if observer is None else state.shallow_copy()
+            before = state.shallow_copy() if observers else state
             events = machine.apply(state, index, body.command, body.request()).events
             self.events[index] = events
             on_entry(index, state, events)
-            if observer is not None:
-                observer.observe(Replayed(index, body.command, before, state, events))
+            for observe in observers:
+                observe(Replayed(index, body.command, before, state, events))
 
 
 UNITS: Final = {
@@ -647,7 +660,7 @@ def check_work(history: History) -> list[Verdict]:
             for promise in (*UNITS, REST, *_promises_of(parts))
         ]
     observer = WorkJudge()
-    state = Reference(bodies, observer).state
+    state = Reference(bodies, [observer.observe]).state
     found: dict[str, list[Wrong]] = defaultdict(list)
     for violation in observer.violations:
         found[violation.promise].append(Wrong(what=violation.text))

@@ -138,6 +138,7 @@ class Judge:
         self.durable = {server_id: DurableLog() for server_id in server_ids}
         self.entries: dict[int, Entry] = {}
         self.bodies: dict[int, Body] = {}
+        self._appended_s: dict[tuple[int, int], float] = {}
         self.effects: dict[str, int] = {}
         self.leaders: dict[int, str] = {}
         self.counts: Counter[str] = Counter()
@@ -234,9 +235,11 @@ class Judge:
     def _check_matching(
         self, server_id: str, entries: Sequence[Entry], previous_term: int
     ) -> None:
+        now_s = asyncio.get_running_loop().time()
         for entry in entries:
             index, term, mine = entry.index, entry.term, (previous_term, entry.body)
             previous_term = term
+            self._appended_s.setdefault((index, term), now_s)
             if self._log.setdefault((index, term), mine) == mine:
                 continue
             logs = (log for one in self.durable for log in self._logs_of(one))
@@ -389,6 +392,10 @@ class Judge:
         if isinstance(body, Envelope) and body.command.asked_by.startswith(OP):
             return body.command.asked_by
         return ""
+
+    def logged_s(self, index: int) -> float:
+        """Return when a leader appended the entry that was applied at `index`."""
+        return self._appended_s[index, self.entries[index].term]
 
     def body_at(self, index: int) -> Body:
         """Return an applied entry's body, decoded once for all servers."""

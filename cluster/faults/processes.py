@@ -165,6 +165,16 @@ async def drift_clock(act: Act, *, percent: int = 110) -> AsyncIterator[None]:
     yield
 
 
+@fault(9)
+async def sleep(
+    act: Act, *, by_ms: int = 8 * 3_600_000, callbacks: int = 0
+) -> AsyncIterator[None]:
+    """Let all servers sleep as a laptop does: the clocks go on, and the timers do not."""
+    count = act.stage.sleep(by_ms, callbacks=callbacks)
+    yield
+    act.see("another time was read", count())
+
+
 @fault(10, rung=2, is_brief=True)
 async def shift_boot_clock(act: Act, *, by_ms: int = 100) -> AsyncIterator[None]:
     """Start a server with another monotonic clock, as after a boot."""

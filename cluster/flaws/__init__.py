@@ -9,6 +9,7 @@ scenario or test. `cluster.checkers` explains the words for silent nodes and the
 from cluster.flaws import (  # noqa: F401  they fill FLAWS
     agents,
     answers,
+    clock_steps,
     health,
     inventory,
     keys,

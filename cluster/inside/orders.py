@@ -69,6 +69,8 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True):
     """The faults that are in force for one server."""
 
     clock_offset_ms: int = 0
+    slept_ms: int = 0
+    """How far the monotonic clock is ahead of the event loop's."""
     apply_delay_ms: int = 0
     disk: tuple[DiskOrder, ...] = ()
 

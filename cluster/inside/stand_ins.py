@@ -167,7 +167,7 @@ def die() -> None:
 
 
 class LabClock(SystemClock):
-    """The system clock, with the wall time shifted by the offset that the lab has ordered."""
+    """The system clock, shifted by the offsets that the lab has ordered."""
 
     def __init__(self, orders: OrderFile) -> None:
         self._orders = orders
@@ -181,6 +181,10 @@ class LabClock(SystemClock):
             self._orders.note_effect(CLOCK_ORDER)
         moved_ns = orders.clock_offset_ms * 1_000_000
         return time.time_ns() + moved_ns
+
+    @override
+    def monotonic_s(self) -> float:
+        return SystemClock.monotonic_s() + self._orders.read().slept_ms / 1000
 
 
 class LabNetwork(SystemNetwork):

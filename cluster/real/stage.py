@@ -9,7 +9,13 @@ import math
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import (
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -390,6 +396,17 @@ class RealStage(Stage):
         offset_ms = member.orders.clock_offset_ms + by_ms
         member.order(replace(member.orders, clock_offset_ms=offset_ms))
         return lambda: member.effect_count(CLOCK_ORDER) > before
+
+    @override
+    def sleep(self, by_ms: int, *, callbacks: int = 0) -> Count:
+        with ExitStack() as pauses:
+            for name in self.names:
+                pauses.enter_context(self.paused(name))
+            reads = [self.move_clock(name, by_ms) for name in self.names]
+            for member in self.members.values():
+                slept_ms = member.orders.slept_ms + by_ms
+                member.order(replace(member.orders, slept_ms=slept_ms))
+        return lambda: any(count() for count in reads)
 
     @override
     async def administer(self, name: str, errand: Errand, member: str = "") -> bool:

@@ -26,6 +26,7 @@ behind within seconds. `SCENARIOS` has the faults of each family. The families' 
 - `inventory`: `work` with such clients, and with tools that keep external nodes and tag nodes.
 - `agents`, `silence` and `gaps`: see the modules `hosts`, `silence` and `gaps` of this package.
 
+Some seeds of `work`, `health`, `agents` and `clocks` also get what the module `clock_steps` draws.
 Only the simulation has drains that start a replacement before they stop the old allocation.
 """
 
@@ -40,6 +41,7 @@ from msgspec.structs import replace
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.history import ALL_NODES, Part, Verb
 from cluster.scenario import Environment, Scenario, Step
+from cluster.scenarios.clock_steps import with_clock_steps
 from cluster.scenarios.gaps import draw_gaps
 from cluster.scenarios.hosts import draw_hosts
 from cluster.scenarios.silence import draw_silence
@@ -51,6 +53,7 @@ from nodestate.model.versions import LATEST_VERSION, OLDEST_LIVE_VERSION
 DURATION_MS: Final = 4000
 SERVER_COUNTS: Final = (3, 3, 3, 5, 1)
 DOWN_MS: Final = 1200
+CLOCKS: Final = "clocks"
 WORK: Final = "work"
 VARIABLES: Final = "variables"
 HEALTH: Final = "health"
@@ -137,6 +140,7 @@ CHOICES: Final[Mapping[str, Choices]] = {
         "target": _SOME,
         "by_ms": (-24 * HOUR_MS, -HOUR_MS, -500, 500, HOUR_MS, 24 * HOUR_MS),
     },
+    "sleep": {"target": ("all",), "by_ms": (HOUR_MS, 8 * HOUR_MS)},
     "drift_clock": {"target": _SOME, "percent": (50, 90, 110, 300)},
     "shift_boot_clock": {"by_ms": (-1_000_000, 1_000_000)},
     "isolate": {"target": _SOME[:-1], "is_one_way": (False, False, True)},
@@ -221,7 +225,7 @@ SCENARIOS: Final = {
     " jump_clock drift_clock save_snapshot cut_clients|lose_answers flood|park_watchers",
     "crashes": f"{_KILLS} {_RESTARTS} tear_write",
     "links": f"{_LINKS} pause",
-    "clocks": f"jump_clock drift_clock isolate pause {_RESTARTS}",
+    CLOCKS: f"jump_clock drift_clock isolate pause {_RESTARTS}",
     "disks": f"{_DISKS} kill_syncing",
     "hangs": "hang_disks hang_disks kill|power_loss kill_leading power_off transfer"
     f" isolate cut pause {_RESTARTS}",
@@ -250,6 +254,11 @@ ADDED: Final = {
 """Kinds of fault that a share of the seeds get on top of their other faults, each with the families
 in which that happens."""
 ADDED_SHARE: Final = 0.25
+STEPPED_SHARES: Final = {
+    **dict.fromkeys((WORK, HEALTH, AGENTS), ADDED_SHARE),
+    CLOCKS: 0.5,
+}
+"""By family, the share of seeds that also get deadlines, and steps of the cluster's time."""
 _TRAPS: Final = ("kill_when", "tear_write", "fail_disk", "read_only", "fill_disk")
 """Faults that wait for a trigger: they get no end, and a `start` step follows them."""
 
@@ -420,6 +429,34 @@ def draw_scenario(
     Without `server_count`, the seed also decides the number of servers. A longer scenario has more
     faults and operations. A scenario with jobs ignores `duration_ms`.
     """
+    rng = random.Random(f"steps {seed}")  # noqa: S311  it has to be repeatable
+    if rng.random() >= STEPPED_SHARES.get(kinds, 0):
+        return _draw_family(seed, server_count, kinds, duration_ms)
+    if kinds == CLOCKS:
+        return with_clock_steps(rng, _draw_clocks_with_jobs(seed, server_count))
+    return with_clock_steps(rng, _draw_family(seed, server_count, kinds, duration_ms))
+
+
+def _draw_clocks_with_jobs(seed: int, server_count: int | None) -> Scenario:
+    """Draw the faults of the family `clocks` for a cluster with jobs, and no operations."""
+    drawn = _draw_family(seed, server_count, CLOCKS, WORK_DURATION_MS)
+    environment = replace(
+        drawn.environment,
+        clock_offset_ms_max=min(drawn.environment.clock_offset_ms_max, NEAR_MS),
+    )
+    return replace(
+        drawn,
+        has_jobs=True,
+        quiet_ms=min(WORK_QUIET_MS),
+        settings=drawn.settings | WORK_SETTINGS,
+        environment=environment,
+        operations=(),
+    )
+
+
+def _draw_family(
+    seed: int, server_count: int | None, kinds: str, duration_ms: int
+) -> Scenario:
     if kinds == AGENTS:
         return draw_hosts(seed, server_count)
     if kinds == GAPS:
@@ -561,8 +598,7 @@ def _draw_inventory(seed: int, server_count: int | None) -> Scenario:
 def _draw_wrong_clock(seed: int, names: Sequence[str]) -> Iterator[Step]:
     """Draw jumps of one server's clock, for a scenario with jobs.
 
-    Only one clock jumps, because the cluster's time follows the majority of clocks. If that time
-    moved by a day, the jobs' work would have to wait for the day to pass.
+    Only one clock jumps, so that the cluster's time must not follow.
     """
     rng = random.Random(f"clock {seed}")  # noqa: S311  it has to be repeatable
     more: Choices = {"target": (rng.choice(names),), "by_ms": FAR_MS}

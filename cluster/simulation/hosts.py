@@ -120,6 +120,13 @@ class SimulatedHosts(SimulatedJobs):
         else:
             self._stage.on_skip(step, NO_MACHINE)
 
+    @override
+    def _sleep(self, by_ns: int) -> None:
+        """Move only the machines' wall clocks: the checkers of tasks' limits go by the loop's time."""
+        super()._sleep(by_ns)
+        for node in self._hosts:
+            self.take(ops.StepClock(at_ms=0, node=node, by_ms=by_ns // 10**6))
+
     def _strike(self, aim: ops.Aim, named: Named) -> None:
         self.counts[f"aims at {aim.entry}"] += 1
         host = self._hosts.get(named.node(aim.place))
@@ -220,9 +227,9 @@ class SimulatedHosts(SimulatedJobs):
             left += self._liveness.unfinished()
             left += self._silent_work.unfinished()
             if not left:
-                left += unsettled(
-                    self._fleet.state, self._state_index, self._clock.now_ns()
-                )
+                leader = self._cluster.leader()
+                clock = self._clock if leader is None else leader.clock
+                left += unsettled(self._fleet.state, self._state_index, clock.now_ns())
             rested = 0 if left else rested + 1
             if self._cluster.loop.time() > give_up_at_s:
                 judge.violations += left

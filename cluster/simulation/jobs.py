@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple, override
 import msgspec
 from msgspec.structs import replace
 
-from cluster.checkers.jobs import REST, unfinished
+from cluster.checkers.clock_steps import TokenUse
+from cluster.checkers.jobs import REST, ending_holds, unfinished
 from cluster.checkers.node_rules import PER_RACK, Acknowledged
 from cluster.checkers.raft import OP
 from cluster.checkers.registry import REGISTRY, mismatches
@@ -30,6 +31,7 @@ from cluster.simulation.sender import (
 )
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
+from cluster.simulation.tokens import token_command, use_token
 from cluster.stage import NOBODY
 from cluster.workload import operations as ops
 from cluster.workload.agents import MS, is_broken
@@ -74,6 +76,7 @@ from nodestate.server.calls import agents, services
 from nodestate.server.calls.caller import ask_leader
 from nodestate.server.calls.options import ReadOptions
 from nodestate.server.calls.waiting import wait_until_fresh
+from nodestate.server.leader import rule_drains
 from nodestate.storage.encryption import Cipher
 from nodestate.testing.simulated.stand_ins import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
@@ -111,12 +114,15 @@ class _Saved(NamedTuple):
 class SimulatedJobs(Jobs):
     """The simulated agents and operators of one run, which call simulated servers in memory.
 
-    `reports` holds the reports of node conditions that a server has acknowledged.
+    `reports` holds the reports of node conditions that a server has acknowledged, and `token_uses`
+    what the servers have made of tokens.
     """
 
     def __init__(self, stage: SimulatedStage, seed: int) -> None:
         super().__init__(stage, SimulatedClock(), seed)
         self.reports: list[Acknowledged] = []
+        self.token_uses: list[TokenUse] = []
+        self._token_users: list[asyncio.Task[None]] = []
         self.is_at_rest = False
         self._has_health = False
         self._cluster = stage.cluster
@@ -130,12 +136,21 @@ class SimulatedJobs(Jobs):
             NomadLink(ports, name, self._heard_until_s) for name in stage.names
         ]
         self._seen_index = 0
+        self._collections: set[int] = set()
+        """The entries that have deleted garbage, which grows old in a quiet cluster too."""
         self._placed_ids: set[str] = set()
         self._saved: _Saved | None = None
         self._backed_up: dict[str, Cipher] = {}
         self._restored: dict[str, _Saved] = {}
         self._broken: dict[str, ops.RunJob] = {}
         stage.cluster.judge.on_change = self._on_change
+        stage.cluster.on_sleep = self._sleep
+
+    def _sleep(self, by_ns: int) -> None:
+        """Let the agents sleep with the servers, as they do in a cluster on one laptop."""
+        assert isinstance(self._clock, SimulatedClock)
+        self._clock.offset_ns += by_ns
+        self._clock.boot_s += by_ns / 1e9
 
     @override
     def links(self, number: int, *, is_nomad: bool) -> Sequence[Link]:
@@ -164,6 +179,11 @@ class SimulatedJobs(Jobs):
             question = CollectNow("admin")  # not `op`: it may take several entries
             asking = ask_leader(asked.services, question, deadline_s=DEADLINE_S)
             await self._sender.ask_once(op, asked, asking)
+        elif isinstance(step, ops.CreateToken):
+            command = token_command(step, op, asked.clock.now_ns())
+            using = use_token(self._cluster, command, self.token_uses)
+            self._token_users.append(self._stage.begin(using))
+            await self._propose(asked, op, command)
         elif isinstance(step, ops.RotateKey):
             await self._sender.rotate_key(asked, is_full=step.is_full)
         elif isinstance(step, ops.RemoveKeys):
@@ -238,7 +258,7 @@ class SimulatedJobs(Jobs):
             raise ResponseError(404, "no snapshot was saved")
         saved = self._restored[op] = self._saved
         whole = b"".join(saved.pieces)
-        common: dict[str, Any] = {"restore_id": op, "at_ns": server.clock.now_ns()}
+        common: dict[str, Any] = {"restore_id": op, "at_ns": 0}
         steps: list[Command] = [
             commands.BeginRestore(
                 **common, byte_count=len(whole), sha256=sha256(whole).digest()
@@ -251,7 +271,8 @@ class SimulatedJobs(Jobs):
         ]
 
         async def take(number: int) -> None:
-            outcome = await self._propose(server, f"{op}.{number}", steps[number])
+            command = replace(steps[number], at_ns=server.clock.now_ns())
+            outcome = await self._propose(server, f"{op}.{number}", command)
             if isinstance(outcome, Refused):
                 raise ResponseError(409, outcome.reason)
 
@@ -280,7 +301,17 @@ class SimulatedJobs(Jobs):
         if leader is None:
             return ["no leader"]
         state = leader.replica.state()
-        return list(unfinished(state, self.agents, state.nodes))
+        now_ns = leader.clock.now_ns()
+        return [
+            *unfinished(state, self.agents, state.nodes),
+            *ending_holds(state, now_ns),
+        ]
+
+    @override
+    async def finish(self) -> None:
+        for task in self._token_users:
+            task.cancel()
+        await super().finish()
 
     def served_keys(self) -> list[NodeKey]:
         """Return the nodes that have a live agent."""
@@ -292,6 +323,9 @@ class SimulatedJobs(Jobs):
             return
         self._seen_index = index
         self._check_ttls(index, events)
+        command = getattr(self._cluster.judge.body_at(index), "command", None)
+        if isinstance(command, commands.CollectGarbage | commands.ExpireTokens):
+            self._collections.add(index)
         for event in events:
             if isinstance(event, AllocationPlaced):
                 self._placed_ids.add(event.allocation.id)
@@ -323,7 +357,7 @@ class SimulatedJobs(Jobs):
         await self._mend_jobs()
         left = await self.come_to_rest(REST_S_MAX)
         if not left and self._has_health:
-            await asyncio.sleep(RULES_S)
+            await asyncio.sleep(RULES_S + self._postponed_s())
             left = await self.come_to_rest(REST_S_MAX)
         self.is_at_rest = not left
         self._check_ends()
@@ -333,7 +367,11 @@ class SimulatedJobs(Jobs):
         self._check_registry()
         written, term = max(judge.entries), self._term()
         await asyncio.sleep(quiet_s)
-        later = [judge.body_at(index) for index in judge.entries if index > written]
+        later = [
+            judge.body_at(index)
+            for index in judge.entries
+            if index > written and index not in self._collections
+        ]
         if later and self._term() != term:
             judge.unjudged[QUIET] = "there was an election meanwhile"
         elif later:
@@ -341,6 +379,12 @@ class SimulatedJobs(Jobs):
                 type(getattr(one, "command", one)).__name__ for one in later
             )
             judge.blame(QUIET, f"behind {written} came {dict(kinds)}")
+
+    def _postponed_s(self) -> float:
+        """Return how long the leader may take to look for room for a node rule's drain again."""
+        leader = self._cluster.leader()
+        cases = leader.replica.state().rule_cases.values() if leader else ()
+        return rule_drains.RETRY_S_MAX if any(one.postponed for one in cases) else 0.0
 
     async def _mend_jobs(self) -> None:
         """Register a working version of each broken job, or the cluster would never settle."""
@@ -356,9 +400,8 @@ class SimulatedJobs(Jobs):
                 ]
                 if not broken:
                     return
-                await self.order(
-                    replace(broken[0], op=op, server=leader.server_id, is_broken=False)
-                )
+                mended = replace(broken[0], is_broken=False, progress_deadline_ms=0)
+                await self.order(replace(mended, op=op, server=leader.server_id))
             await asyncio.sleep(LOOK_S)
 
     def _check_ends(self) -> None:
@@ -510,7 +553,7 @@ def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
     )
     asked_by, seed = f"{OP}{step.op}", step.op.to_bytes(16, "big")
     common: dict[str, Any] = {"at_ns": at_ns, "asked_by": asked_by, "seed": seed}
-    assert not isinstance(step, ops.GiveUpNodes)
+    assert not isinstance(step, ops.GiveUpNodes | ops.CreateToken)
     if isinstance(step, ops.RuleStep):
         return _rule_command_of(step, seed, at_ns=at_ns, asked_by=asked_by)
     if isinstance(step, ops.RunJob):
@@ -529,6 +572,15 @@ def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
                 start_first=step.start_first or msgspec.UNSET,
             )
             return commands.SetDrain(**common, key=key, strategy=strategy)
+        case ops.HoldNode():
+            drain = DrainStrategy(deadline=step.deadline_ms * MS)
+            return commands.SetHold(
+                **common,
+                key=key,
+                owner=asked_by,
+                until_ns=at_ns + step.for_ms * MS,
+                drain=drain if step.deadline_ms else None,
+            )
         case ops.UndrainNode():
             return commands.SetDrain(
                 **common, key=key, strategy=None, mark_eligible=step.mark_eligible

@@ -17,6 +17,7 @@ from cluster.checkers.clocks import WRONG_NS_MIN
 from cluster.checkers.keys import KeyJudge
 from cluster.checkers.leaders import AnswerJudge
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
+from cluster.checkers.true_time import TrueTime
 from cluster.inside.applying import ApplyDelay
 from cluster.simulation.aims import Aims, HeldProposer
 from cluster.simulation.quiet import QuietLogger, UnreadMetrics
@@ -91,6 +92,7 @@ class WatchedReplica(Replica):
     snapshot_index: int
     """The index at which the state was last loaded from a snapshot."""
     apply_delay: ApplyDelay
+    true_time: TrueTime
 
     def watch_with(
         self, judge: Judge, keys: KeyJudge, on_adopted: Callable[[State], None]
@@ -156,6 +158,8 @@ class WatchedReplica(Replica):
 
     @override
     def _tick(self, engine: Engine) -> None:
+        if engine.is_ready_to_lead():
+            self.true_time.on_leading(engine.term())
         super()._tick(engine)
         assert self._journal is not None
         self.judge.on_tick(self._server_id, engine, self._journal, self.seen)
@@ -211,7 +215,7 @@ class SimulatedServer:
         self.server_id = name
         self.process = Process(cluster.loop, name)
         self.own_clock = SimulatedClock(
-            offset_ns=cluster.clock_offsets_ns[name],
+            offset_ns=cluster.true_time.offsets_ns[name],
             boot_s=cluster.boot_offsets_s[name],
         )
         self.clock = ClusterClock(self.own_clock)
@@ -242,6 +246,7 @@ class SimulatedServer:
             history=history,
         )
         self.replica.watch_with(cluster.judge, cluster.keys, self._on_adopted)
+        self.replica.true_time = cluster.true_time
         self.replica.apply_delay = ApplyDelay(
             Engine._apply_committed,  # noqa: SLF001  the lab uses internals
             lambda: cluster.apply_delays_ms[name],
@@ -291,6 +296,7 @@ class SimulatedServer:
         )
         self.leader_services: LeaderServices | None = None
         if cluster.has_work:
+            self.replica.appender.watched_time = self.timekeeper.watched
             self.leader_services = LeaderServices(
                 config=config,
                 proposer=HeldProposer(self.proposer, self.replica, cluster.aims),
@@ -408,7 +414,9 @@ class SimulatedCluster:
         self.judge.has_snapshot = self._has_snapshot
         self.servers: dict[str, SimulatedServer] = {}
         self.start_counts: Counter[str] = Counter()
-        self.clock_offsets_ns = dict.fromkeys(names, 0)
+        self.true_time = TrueTime(names, loop.time)
+        self.slept_ns = 0
+        self.on_sleep: Callable[[int], None] = lambda _: None
         self.apply_delays_ms = dict.fromkeys(names, 0)
         self.apply_delay_counts: Counter[str] = Counter()
         self.flipped: list[tuple[str, str]] = []
@@ -426,11 +434,24 @@ class SimulatedCluster:
 
     def move_clock(self, name: str, by_ns: int) -> None:
         """Move a machine's wall clock, whether its server runs or not."""
-        self.clock_offsets_ns[name] += by_ns
+        self.true_time.on_move(name, by_ns)
         if name in self.servers:
             self.servers[name].own_clock.offset_ns += by_ns
-        if abs(self.clock_offsets_ns[name]) >= WRONG_NS_MIN:
+        if abs(self.true_time.offsets_ns[name] - self.slept_ns) >= WRONG_NS_MIN:
             self.wrong_clocks.add(name)
+
+    def sleep(self, by_ns: int) -> None:
+        """Let all machines sleep: both of their clocks go on, and no callback runs.
+
+        The loop's time stands still, so each timer keeps the time that it had left.
+        """
+        self.slept_ns += by_ns
+        for name in self.configs:
+            self.move_clock(name, by_ns)
+            self.boot_offsets_s[name] += by_ns / 1e9
+            if name in self.servers:
+                self.servers[name].own_clock.boot_s += by_ns / 1e9
+        self.on_sleep(by_ns)
 
     def running_servers(self) -> list[SimulatedServer]:
         return [one for one in self.servers.values() if one.is_running]
@@ -445,6 +466,7 @@ class SimulatedCluster:
         server = SimulatedServer(self, name, rng)
         self.servers[name] = server
         self.start_counts[name] += 1
+        self.true_time.on_start(name)
         starting = server.process.spawn(server.start())
         await server.wait_for(starting, None)
         if starting.done():

@@ -287,6 +287,15 @@ class SimulatedStage(Stage):
         return lambda: 1
 
     @override
+    def sleep(self, by_ms: int, *, callbacks: int = 0) -> Count:
+        def sleep() -> None:
+            if not self._is_calm:
+                self.cluster.sleep(by_ms * 1_000_000)
+
+        self.cluster.loop.call_after(callbacks, sleep)
+        return lambda: 1
+
+    @override
     async def administer(self, name: str, errand: Errand, member: str = "") -> bool:
         server = self.cluster.running(name)
         if server is None:

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.checkers.blame import wrongly_blamed
+from cluster.checkers.clock_steps import StepJudge
 from cluster.checkers.clocks import TIMELY, untimely
 from cluster.checkers.everything import check_history
 from cluster.checkers.followers import FollowerJudge
@@ -71,6 +72,7 @@ from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
 from nodestate.model.command import RaiseVersion
 from nodestate.model.encoding import encode_json
+from nodestate.model.node import NodeKey
 from nodestate.raft import core, pysyncobj
 from nodestate.raft.entries import Body, Envelope
 from nodestate.replication import snapshot_transfer
@@ -187,29 +189,59 @@ async def _play(
     await consumers.finish()
     await traveller.finish()
 
+    reference, counts = _judge_log(stage, scenario, jobs, served, consumers, tools)
+    judge.violations += check_locks(contenders.tenures)
+    history = _finish_history(stage, scenario, player, healed_ns, reference)
+    # The entries of a simulated history have no commands, so `check_history` cannot do this.
+    history = without_early_ends(history, judge.bodies)
+    keep(history)
+    return _result(cluster, history, scenario.seed, counts + jobs.counts)
+
+
+def _judge_log(
+    stage: SimulatedStage,
+    scenario: Scenario,
+    jobs: SimulatedJobs,
+    served: list[NodeKey],
+    consumers: Consumers,
+    tools: InventoryTools,
+) -> tuple[Reference, Counter[str]]:
+    """Replay the log for the checkers; return the replay, and what they have counted."""
+    cluster, judge = stage.cluster, stage.cluster.judge
     bodies = {index: judge.body_at(index) for index in judge.entries}
     work, followers = WorkJudge(), FollowerJudge(stage.history.listings)
-    observer = work if scenario.has_jobs or scenario.has_hosts else None
-    reference = Reference(bodies, observer, followers.observe)
+    steps = _step_judge(stage, bodies)
+    has_work = scenario.has_jobs or scenario.has_hosts
+    observers = [work.observe, steps.observe] if has_work else []
+    reference = Reference(bodies, observers, followers.observe)
     _judge_followers(judge, followers)
     _judge_inventory(judge, bodies, tools)
     _judge_servers(cluster, reference)
     judge.violations += [*consumers.violations(reference.events), *work.violations]
-    if observer is not None:
+    if has_work:
+        steps.finish(jobs.token_uses)
+        judge.violations += steps.violations
         judge.violations += _judge_rules(work.rules, jobs, reference.state)
     judge.violations += wrongly_blamed(bodies)
-    judge.violations += check_locks(contenders.tenures)
     for text in left_behind(reference.state, work.drained, served):
         judge.blame(DRAINS, text)
-    true_ns = range(loop.START_NS, SimulatedClock().now_ns())
+    true_ns = range(loop.START_NS, SimulatedClock().now_ns() + cluster.slept_ns)
     for text in untimely(bodies, true_ns, cluster.wrong_clocks, scenario.servers):
         judge.blame(TIMELY, text)
     judge.count(f"ended at state version {reference.state.version}")
-    history = _finish_history(stage, scenario, player, healed_ns, reference)
-    # The entries of a simulated history have no commands, so `check_history` cannot do this.
-    history = without_early_ends(history, bodies)
-    keep(history)
-    return _result(cluster, history, scenario.seed, work.counts + jobs.counts)
+    return reference, work.counts + steps.counts
+
+
+def _step_judge(stage: SimulatedStage, bodies: dict[int, Body]) -> StepJudge:
+    cluster = stage.cluster
+    logged_s = {
+        index: cluster.judge.logged_s(index)
+        for index, body in bodies.items()
+        if isinstance(body, Envelope)
+    }
+    cluster.true_time.finish(stage.history.faults, list(logged_s.values()))
+    config, *_ = cluster.configs.values()
+    return StepJudge(cluster.true_time, config, logged_s)
 
 
 def _finish_history(

@@ -42,8 +42,8 @@ SPARE_GPUS: Final = 32
 LOOK_S: Final = 0.5
 LOOKS_AT_REST: Final = 4
 PROGRESS_DEADLINE_NS: Final = 365 * 86_400_000 * MS
-"""The progress deadline of deployments. It is longer than any clock jump, so that every deployment
-has to succeed."""
+"""The progress deadline of deployments. It is longer than any run, so that every deployment has to
+succeed."""
 
 
 class Jobs(ABC):
@@ -334,6 +334,9 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
         group["Update"] = health if step.has_update else {"MaxParallel": 0}
     if step.has_canary:
         group["Update"] = {**health, "Canary": 1, "AutoPromote": True}
+    if step.progress_deadline_ms:
+        deadline = {"ProgressDeadline": step.progress_deadline_ms * MS}
+        group["Update"] = group.get("Update", {}) | deadline
     if step.kind != "system":
         group["ReschedulePolicy"] = {
             "Unlimited": False,
@@ -385,8 +388,10 @@ def job_of(step: ops.RunJob) -> dict[str, Any]:
             "MinHealthyTime": 0,
             "Canary": step.canary,
             "AutoPromote": step.canary > 0,
-            "ProgressDeadline": PROGRESS_DEADLINE_NS,
+            "ProgressDeadline": step.progress_deadline_ms * MS or PROGRESS_DEADLINE_NS,
         }
+    if step.max_disconnect_ms:
+        group["MaxClientDisconnect"] = step.max_disconnect_ms * MS
     if step.only_on:
         group["Constraints"] = [
             {"LTarget": "${node.unique.name}", "Operand": "=", "RTarget": step.only_on}

@@ -199,6 +199,9 @@ class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     `migrate` block, or into `meta` with `is_by_meta`."""
     is_by_meta: bool = False
     is_sticky: bool = False
+    progress_deadline_ms: int = 0
+    """If 0, the progress deadline is longer than any run."""
+    max_disconnect_ms: int = 0
 
 
 class StopJob(_Request, frozen=True, kw_only=True, tag="stop_job"):
@@ -222,6 +225,14 @@ class DrainNode(_Request, frozen=True, kw_only=True, tag="drain_node"):
     deadline_ms: int
     ignore_system_jobs: bool = False
     start_first: bool = False
+
+
+class HoldNode(_Request, frozen=True, kw_only=True, tag="hold_node"):
+    """Hold a node until `for_ms` from now; with a `deadline_ms`, the hold drains the node."""
+
+    node: str
+    for_ms: int
+    deadline_ms: int = 0
 
 
 class UndrainNode(_Request, frozen=True, kw_only=True, tag="undrain_node"):
@@ -264,6 +275,12 @@ class RestoreState(_Request, frozen=True, kw_only=True, tag="restore_state"):
 
 class ForceCollection(_Request, frozen=True, kw_only=True, tag="force_collection"):
     """Collect all garbage, as `system gc` does."""
+
+
+class CreateToken(_Request, frozen=True, kw_only=True, tag="create_token"):
+    """Create an ACL token that expires, and keep showing it to the servers."""
+
+    ttl_ms: int
 
 
 class RotateKey(_Request, frozen=True, kw_only=True, tag="rotate_key"):
@@ -397,6 +414,8 @@ class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
     max_disconnect_ms: int = 0
     stop_after_disconnect_ms: int = 0
     max_run_ms: int = 0
+    progress_deadline_ms: int = 0
+    """If 0, the progress deadline is the default."""
     datacenters: tuple[str, ...] = ()
     """The job's datacenters; if empty, the machines' default datacenter."""
     tasks: tuple[TaskPlan, ...]
@@ -581,6 +600,7 @@ OrderStep = (
     | StopJob
     | StopAllocation
     | DrainNode
+    | HoldNode
     | UndrainNode
     | OpenNode
     | EvaluateNode
@@ -589,6 +609,7 @@ OrderStep = (
     | SaveState
     | RestoreState
     | ForceCollection
+    | CreateToken
     | RotateKey
     | RemoveKeys
     | ReportCondition

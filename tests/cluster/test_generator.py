@@ -9,6 +9,7 @@ from cluster.faults.catalogue import CATALOGUE
 from cluster.history import Part
 from cluster.scenario import Scenario, decode_scenario, encode_scenario
 from cluster.scenarios.generator import (
+    CLOCKS,
     SCENARIOS,
     VARIABLES,
     draw_scenario,
@@ -61,6 +62,7 @@ def test_drawn_steps_are_sorted_by_time_and_drawn_writes_have_unique_numbers(see
 def test_the_drawn_faults_are_those_of_the_simulation_except_heal_and_strand():
     scenarios = [draw_scenario(seed) for seed in range(300)]
     scenarios += [draw_scenario(seed, 3, VARIABLES) for seed in range(10)]
+    scenarios += [draw_scenario(seed, 3, CLOCKS) for seed in range(10)]
     drawn = {step.fault for one in scenarios for step in one.steps}
 
     simulated = {name for name, one in CATALOGUE.items() if Engine.SIM in one.engines()}

@@ -282,7 +282,7 @@ async def test_clock_replies_delayed_by_a_freeze_do_not_move_cluster_time(
 @with_cluster()
 async def test_a_suspended_machine_catches_up(cluster, follower):
     await write(follower)
-    follower.own_clock._boot_s -= DAY_S  # its clocks stood still
+    follower.own_clock.boot_s -= DAY_S  # its clocks stood still
     move(cluster, -DAY_S, follower.server_id)
     await asyncio.sleep(POLL_S + 0.1)
 

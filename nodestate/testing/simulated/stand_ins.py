@@ -16,19 +16,19 @@ class SimulatedClock:
     """The loop's virtual time, as one server process reads it.
 
     `offset_ns` is the error of its wall clock, and may change at any time. `boot_s` is
-    the constant offset of its monotonic clock from the loop's time.
+    the offset of its monotonic clock from the loop's time. A machine's sleep raises both.
     """
 
     def __init__(self, *, offset_ns: int = 0, boot_s: float = 0.0) -> None:
         self.offset_ns = offset_ns
-        self._boot_s = boot_s
+        self.boot_s = boot_s
         self._loop = asyncio.get_running_loop()
 
     def now_ns(self) -> int:
         return START_NS + round(self._loop.time() * 1e9) + self.offset_ns
 
     def monotonic_s(self) -> float:
-        return self._loop.time() + self._boot_s
+        return self._loop.time() + self.boot_s
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
         return asyncio.sleep(seconds)

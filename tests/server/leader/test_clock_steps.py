@@ -1,13 +1,19 @@
 """Tests that the leader logs each step of the cluster's time, before anything acts on the step."""
 
+import asyncio
+from contextlib import asynccontextmanager
+
 import pytest
 from msgspec.structs import replace
 
+from cluster.simulation.sender import registration
+from cluster.simulation.servers import SimulatedCluster
+from cluster.simulation.storm import SETTINGS
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import State
 from nodestate.model.clock_steps import ClockStep, Sighting
-from nodestate.model.command import RaiseVersion, StepClock
+from nodestate.model.command import EndHolds, RaiseVersion, StepClock
 from nodestate.model.settings import ClockSteps
 from nodestate.model.versions import CLOCK_STEPS_VERSION
 from nodestate.replication.watched_time import WatchedTime
@@ -16,6 +22,7 @@ from tests.fakes import FakeClock, FakeReplica, settle
 from tests.planning import doubting
 from tests.planning.clusters import roomy
 from tests.planning.rolling import service
+from tests.replication.clusters import KEY, in_virtual_time, leader_of, until
 from tests.server.leader.worlds import Clients, World
 
 NIGHT_S = 8 * 3600
@@ -122,6 +129,81 @@ async def test_a_step_is_logged_once_all_servers_know_steps(world, wait_s):
     await world.clock.step(1)
 
     assert [*map(type, world.proposer.commands)][:2] == [RaiseVersion, StepClock]
+
+
+# Writes around a step
+
+
+@asynccontextmanager
+async def three_servers():
+    cluster = SimulatedCluster(1, 3, SETTINGS, has_work=True)
+    for name in cluster.configs:
+        await cluster.start(name)
+    try:
+        await leader_of(cluster)
+        await asyncio.sleep(2)
+        yield cluster
+    finally:
+        await cluster.stop()
+
+
+def server_of(cluster, role):
+    is_leader = role == "leader"
+    servers = cluster.running_servers()
+    return next(one for one in servers if (one is cluster.leader()) == is_leader)
+
+
+async def write(server, at_ns):
+    command = registration(KEY, at_ns=at_ns)
+    return await server.proposer.propose(command, deadline_s=5.0)
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@in_virtual_time
+async def test_a_write_with_the_new_time_follows_the_step(role):
+    """A restart of all servers takes the last write for the last watched time."""
+    async with three_servers() as cluster:
+        server = server_of(cluster, role)
+        cluster.sleep(NIGHT_S * SECOND_NS)
+
+        written = await write(server, server.clock.now_ns())
+
+        (step,) = server.replica.state().clock_steps
+        assert step.index < written.index
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("by_s", [NIGHT_S, -NIGHT_S])
+@in_virtual_time
+async def test_a_write_with_a_time_that_no_leader_watches_is_refused(role, by_s):
+    async with three_servers() as cluster:
+        server = server_of(cluster, role)
+
+        with pytest.raises(NoLeaderError):
+            await write(server, server.clock.now_ns() + by_s * SECOND_NS)
+
+
+@in_virtual_time
+async def test_a_decision_from_under_a_clock_that_was_mended_since_is_refused():
+    """The time was wrong too briefly for a step, which would have made the decision void."""
+    async with three_servers() as cluster:
+        leader = cluster.leader()
+
+        async def set_clocks(by_s):
+            before_ns = leader.clock.now_ns()
+            for name in cluster.configs:
+                cluster.move_clock(name, by_s * SECOND_NS)
+            await until(lambda: abs(leader.clock.now_ns() - before_ns) > 60 * SECOND_NS)
+
+        await set_clocks(NIGHT_S)
+        decision = EndHolds(
+            at_ns=leader.clock.now_ns(), keys=(), seed=bytes(16), decided_index=1 << 20
+        )
+        await set_clocks(-NIGHT_S)
+
+        term = leader.replica.status().term
+        with pytest.raises(NoLeaderError):
+            await leader.proposer.propose_as_leader(decision, term=term, deadline_s=1.0)
 
 
 # What a server knows
