@@ -62,9 +62,10 @@ class Verb(StrEnum):
     `READY` and `DOWN` are heartbeats with that status. `OPEN` and `CLOSE` make a node eligible and
     ineligible. `UNDRAIN` ends a drain and makes the node eligible, `CANCEL_DRAIN` leaves it
     ineligible. `HOLD` and `RELEASE` place and release a hold of `OWNER`, which has no drain and no
-    end time. `REPORT` sets or clears conditions. The servers themselves propose the last five
+    end time. `REPORT` sets or clears conditions. The servers themselves propose the last six
     verbs. These stand for expired conditions, nodes that are marked as unreachable or as reached
-    again, missed heartbeats, completed drains, and everything else.
+    again, missed heartbeats, completed drains, deadlines that a step of the cluster's time has
+    moved, and everything else.
     """
 
     READ = "read"
@@ -88,6 +89,7 @@ class Verb(StrEnum):
     SUSPECT = "suspect"
     MISS = "miss"
     END_DRAIN = "end drain"
+    MOVE_DEADLINE = "move deadline"
     OTHER = "other"
 
 
@@ -359,6 +361,8 @@ class Change(
     at_ns: int = 0
     spares_others: bool = False
     """Whether a report is dropped if its condition belongs to another source."""
+    has_deadline: bool = False
+    """Whether a drain has a deadline that a step of the time would move."""
 
 
 class Entry(Record, frozen=True, kw_only=True, tag="entry"):

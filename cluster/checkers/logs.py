@@ -21,6 +21,7 @@ from cluster.checkers.condition_model import HEARD, SUSPECTED
 from cluster.checkers.node_model import STEPS
 from cluster.history import (
     ABSENT,
+    ALL_NODES,
     NO_COMMAND,
     Change,
     Entry,
@@ -172,14 +173,36 @@ def to_entries(log: Sequence[Found]) -> list[Entry]:
         return True
 
     entries = []
+    deadlines = _Deadlines()
     for found in log:
         entry = Entry(index=found.index, term=found.term, op=found.op)
         if is_new(found):
-            entry = replace(entry, changes=found.changes, command=found.command)
+            changes = tuple(deadlines.changes_of(found))
+            entry = replace(entry, changes=changes, command=found.command)
         for change in entry.changes:
             states[change.node] = STEPS[change.verb][states[change.node]].after
         entries.append(entry)
     return entries
+
+
+class _Deadlines:
+    """Finds the nodes that a step of the cluster's time changes, since its entry names none."""
+
+    def __init__(self) -> None:
+        self._has_deadline: dict[str, bool] = {}
+        """By node, whether its last drain had a deadline; the model knows if it still drains."""
+        self._step_index = 0
+
+    def changes_of(self, found: Found) -> Iterator[Change]:
+        for change in found.changes:
+            if change.verb is Verb.DRAIN:
+                self._has_deadline[change.node] = change.has_deadline
+            if change.verb is not Verb.MOVE_DEADLINE:
+                yield change
+            elif change.modify_index >= self._step_index:  # a second report is void
+                self._step_index = found.index
+                nodes = (node for node, has in self._has_deadline.items() if has)
+                yield from (Change(change.verb, node) for node in nodes)
 
 
 def changes_of(command: Mapping[str, Any]) -> list[Change]:
@@ -197,8 +220,11 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
         case {"type": "node.drain", "key": key, "strategy": None}:
             opens = command.get("mark_eligible", False)
             return [_change(Verb.UNDRAIN if opens else Verb.CANCEL_DRAIN, key)]
-        case {"type": "node.drain", "key": key}:
-            return [_change(Verb.DRAIN, key)]
+        case {"type": "node.drain", "key": key, "strategy": strategy}:
+            has_deadline = strategy["Deadline"] > 0
+            return [replace(_change(Verb.DRAIN, key), has_deadline=has_deadline)]
+        case {"type": "clock.step", "decided_index": decided_index}:
+            return [_change(Verb.MOVE_DEADLINE, ALL_NODES, decided_index)]
         case {"type": "node.drain_complete", "drains": drains}:
             return [_change(Verb.END_DRAIN, one["key"]) for one in drains]
         case {"type": "node.eligibility", "key": key, "eligibility": eligibility}:

@@ -65,6 +65,8 @@ def _step(verb: Verb, state: str) -> Step:
         return Step(state, Answer.DRAINING, False)
     if verb is Verb.SUSPECT:
         return Step(state, Answer.DONE, node.status != NodeStatus.DOWN)
+    if verb is Verb.MOVE_DEADLINE:
+        return Step(state, Answer.DONE, node.drains)
     if verb in {Verb.REPORT, Verb.EXPIRE}:
         # The node is modified, unless `condition_model` finds that no condition has changed.
         return Step(state, Answer.DONE, True)
@@ -86,7 +88,14 @@ def _with_holds(verb: Verb, node: _Node) -> _Node:
     return node
 
 
-_UNASKED: Final = {Verb.EXPIRE, Verb.SUSPECT, Verb.MISS, Verb.END_DRAIN, Verb.OTHER}
+_UNASKED: Final = {
+    Verb.EXPIRE,
+    Verb.SUSPECT,
+    Verb.MISS,
+    Verb.END_DRAIN,
+    Verb.MOVE_DEADLINE,
+    Verb.OTHER,
+}
 _OPENING: Final = {Verb.OPEN, Verb.UNDRAIN, Verb.PURGE}
 _ALWAYS_WRITTEN: Final = {
     Verb.EVENT,

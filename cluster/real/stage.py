@@ -163,7 +163,9 @@ class RealStage(Stage):
         """Remove all remaining faults, and start the servers that are down."""
         self.heal_links()
         for name, member in self.members.items():
-            member.order(Orders())
+            # The time that has passed in a sleep is no fault, and no monotonic clock goes back.
+            slept_ms = member.orders.slept_ms
+            member.order(Orders(clock_offset_ms=slept_ms, slept_ms=slept_ms))
             self.start(name)
 
     @override

@@ -19,8 +19,11 @@ from nodestate.model.command import (
     CompleteDrains,
     ExpireTokens,
     MissHeartbeats,
+    SetDrain,
+    StepClock,
 )
 from nodestate.model.encoding import encode_json
+from nodestate.model.node import DrainStrategy
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import IdempotencyKey, Origin
 from nodestate.raft.entries import NOOP_BODY, encode_command
@@ -62,6 +65,21 @@ async def test_every_verb_is_read_back_from_the_journal_as_its_change():
     ]
     kinds = [msgspec.json.decode(entry.command)["type"] for entry in entries]
     assert kinds == [command.__struct_config__.tag for command in commands]
+
+
+async def test_a_step_of_the_time_changes_each_drain_with_a_deadline_once():
+    def drain(number: int, deadline_ns: int) -> Command:
+        key, strategy = node_key(node_id(number)), DrainStrategy(deadline=deadline_ns)
+        return SetDrain(at_ns=1, key=key, strategy=strategy, seed=b"")
+
+    step = StepClock(at_ns=1, decided_index=3, before_index=3, before_ns=0)
+    commands = drain(1, 60), drain(2, 0), drain(3, -1), step, step
+    bodies = [body_of(command, at) for at, command in enumerate(commands, 1)]
+
+    *_, first, second = to_entries(await journal_of(*bodies))
+
+    assert first.changes == (Change(Verb.MOVE_DEADLINE, node_id(1)),)
+    assert second.changes == ()
 
 
 async def test_commands_that_servers_propose_themselves_are_read_back_too():
