@@ -91,8 +91,8 @@ class HostAllocation(Work):
         """When this agent finished looking for tasks that an earlier agent left running."""
         self._has_its_turn = False
         self._freed_s = math.inf
-        self._looked_s = math.inf
         """When the wait for an earlier allocation (`Assignment.waits_for`) ended."""
+        self._looked_s = math.inf
         self._lookups: dict[tuple[str, ...], asyncio.Task[None]] = {}
         """For each stop in `NextSteps.delayed`, the search for other instances of its services."""
         self._unrelieved: set[tuple[str, ...]] = set()
