@@ -43,6 +43,7 @@ from nodestate.local.processes import (
 )
 from nodestate.local.reporter import Reporter
 from nodestate.local.stopping import wait_for_stop
+from nodestate.system.portable import may_exist
 
 HTTP_VARIABLE: Final = "NODESTATE_HTTP"
 ACL_VARIABLE: Final = "NODESTATE_ACL_ENABLED"
@@ -229,7 +230,7 @@ class Keeper:
                 raise ClusterError(describe_exit(process))
 
     def _is_down(self, process: ServerProcess) -> bool:
-        return not (process.is_running or start_request(process.files).exists())
+        return not (process.is_running or may_exist(start_request(process.files)))
 
     def _note_faults(self) -> None:
         for fault in self.cluster.injected.read():

@@ -18,11 +18,11 @@ from typing import Final
 
 import msgspec
 
-from nodestate.agents.host.directory import read_identity, replace_file
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import CommandError, Session
 from nodestate.client.environment import TEST_NODE_VARIABLE
 from nodestate.errors import ConfigError
+lazy from nodestate.agents.host.directory import read_identity, replace_file
 lazy from nodestate.agents.links import HttpLink
 
 PREFIX: Final = "nodestate-node/"
