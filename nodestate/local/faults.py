@@ -29,6 +29,8 @@ FILL_DISK: Final = "fill_disk"
 FAIL_DISK: Final = "fail_disk"
 SKEW_CLOCK: Final = "skew_clock"
 WIPE: Final = "wipe"
+HIDDEN_BY_MAJORITY: Final = frozenset({SLOW_DISK, SKEW_CLOCK})
+"""The kinds that no client notices until a majority of the servers has them."""
 
 CUT: Final = math.inf
 """The delay of a link that is cut."""

@@ -65,8 +65,8 @@ class Cluster(HttpFaults):
     it, and it switches to another server when a server fault begins.
 
     The methods for server faults are context managers. They take `"leader"`, `"follower"`, a name
-    (`"server2"`) or a URL, and yield the server's URL. Leaving the `with` block waits until the
-    server serves again.
+    (`"server2"`) or a URL, and yield the server's URL; a fault of a majority yields the leader's.
+    Leaving the `with` block waits until the server serves again.
     """
 
     def __init__(
@@ -209,9 +209,9 @@ class Cluster(HttpFaults):
         )
 
     def slow_disk(
-        self, server: str = "leader", *, seconds: float | timedelta
+        self, server: str = "", *, seconds: float | timedelta
     ) -> AbstractContextManager[str]:
-        """Delay each write to a server's journal; a majority of fast disks hides that."""
+        """Delay each write to the journals of a majority, or of `server`, which the others hide."""
         return self._failing(
             ServerFault(faults.SLOW_DISK, server, by_s=in_seconds(seconds))
         )
@@ -225,9 +225,9 @@ class Cluster(HttpFaults):
         return self._failing(ServerFault(faults.FAIL_DISK, server))
 
     def skew_clock(
-        self, server: str = "leader", *, seconds: float | timedelta
+        self, server: str = "", *, seconds: float | timedelta
     ) -> AbstractContextManager[str]:
-        """Shift a server's wall clock by `seconds`, which may be negative."""
+        """Shift the wall clocks of a majority, or of `server`, by `seconds`, which may be negative."""
         return self._failing(
             ServerFault(faults.SKEW_CLOCK, server, by_s=in_seconds(seconds))
         )
@@ -250,11 +250,14 @@ class Cluster(HttpFaults):
     def _failing(self, wanted: ServerFault) -> Iterator[str]:
         run, servers = self._loop.run, self.servers
         run(servers.settle())
-        fault = run(servers.begin(wanted))
+        begun: list[ServerFault] = []
         try:
-            yield servers.processes[fault.server].files.url
+            for fault in run(servers.spread(wanted)):
+                begun.append(run(servers.begin(fault)))  # noqa: PERF401  the next may fail
+            yield servers.processes[begun[0].server].files.url
         finally:
-            run(servers.end(fault))
+            for fault in begun:
+                run(servers.end(fault))
             run(servers.settle())
 
     def heal(self) -> None:

@@ -20,7 +20,7 @@ from datetime import timedelta
 from typing import Any, Final, NamedTuple, Self, override
 
 from nodestate.client.times import in_seconds
-from nodestate.local.faults import KINDS, LEADER, WIPE, ServerFault
+from nodestate.local.faults import HIDDEN_BY_MAJORITY, KINDS, LEADER, WIPE, ServerFault
 from nodestate.local.processes import Setting
 from nodestate.system.tool_environment import bypassing_proxies, leading_to
 from nodestate.testing import running_cluster
@@ -44,11 +44,12 @@ OPTIONS: Final[Mapping[str, tuple[str, ...]]] = {
 """The fields of `At` that each kind of fault reads."""
 DEFAULT_KINDS: Final = (
     "lose_answers", "lose_requests", "answer_with", "slow",
-    "isolate", "pause", "kill", "skew_clock",
+    "isolate", "pause", "kill",
 )  # fmt: skip
 """The kinds that are drawn if a test names none. Shrinking prefers the earlier kinds.
 
-Never change this list: a user's seed would draw other schedules.
+A change of this list makes a user's seed draw other schedules. `skew_clock` is not in it, because an
+hour's skew ends holds and tokens, and so would fail right tools.
 """
 REQUESTS_SHOWN_MAX: Final = 40
 SHRINK_RUNS_MAX: Final = 100
@@ -63,7 +64,8 @@ class At:
     """A fault that begins when the tool's `request`-th request arrives, counted from 1.
 
     `kind` names a method of `Cluster`. A request fault hits `times` requests in a row;
-    a fault of a `server` lasts `seconds`. A `wipe` does nothing if it could lose a write.
+    a fault of a `server` lasts `seconds`. Without a `server`, `slow_disk` and `skew_clock` hit a
+    majority, and other faults the leader. A `wipe` does nothing if it could lose a write.
     """
 
     request: int
@@ -72,7 +74,7 @@ class At:
     times: int = 1
     status: int = 503
     applied: bool = False
-    server: str = "leader"
+    server: str = ""
     seconds: float | timedelta = 1.0
     skew_s: float | timedelta = 3600.0
     other: str = ""
@@ -83,6 +85,7 @@ class At:
         for name in ("seconds", "skew_s", "delay_s"):
             object.__setattr__(self, name, in_seconds(getattr(self, name)))
         _check_kind(self.kind)
+        object.__setattr__(self, "server", self.server or self._default_server())
         check_count("request", self.request, 1)
         check_count("times", self.times, 1)
         check_count("status", self.status, 200, 599)
@@ -101,11 +104,17 @@ class At:
             by_s = getattr(self, name)
         return ServerFault(self.kind, self.server, self.other, by_s, self.one_way)
 
+    def _default_server(self) -> str:
+        return "" if self.kind in HIDDEN_BY_MAJORITY else LEADER
+
     def _options(self) -> dict[str, object]:
+        """Return the options that differ from their defaults."""
+        defaults = {x.name: x.default for x in dataclasses.fields(self) if x.kw_only}
+        defaults["server"] = self._default_server()
         return {
-            field.name: getattr(self, field.name)
-            for field in dataclasses.fields(self)
-            if field.kw_only and getattr(self, field.name) != field.default
+            name: getattr(self, name)
+            for name, default in defaults.items()
+            if getattr(self, name) != default
         }
 
     @override
@@ -165,9 +174,7 @@ class Schedule:
         if step.kind in KINDS:
             # Whether a drawn wipe is safe depends on the other faults, and says nothing of the tool.
             with suppress(UnsafeWipeError):
-                fault = await self._cluster.servers.begin(step.server_fault())
-                ending = asyncio.create_task(self._end(fault, seconds))
-                self._endings.append((fault, ending))
+                await self._begin_at_servers(step.server_fault(), seconds)
             return
         broken = RequestFault(times=step.times)
         if step.kind == "slow":
@@ -179,6 +186,19 @@ class Schedule:
             broken.answer, broken.is_forwarded = b"", step.kind == "lose_answers"
         self._request_faults.append(broken)
         self._cluster.request_faults.append(broken)
+
+    async def _begin_at_servers(self, wanted: ServerFault, seconds: float) -> None:
+        servers = self._cluster.servers
+        begun: list[ServerFault] = []
+        try:
+            for fault in await servers.spread(wanted):
+                begun.append(await servers.begin(fault))  # noqa: PERF401  the next may fail
+        finally:
+            # Count the time only from here: the cluster's time may take seconds to follow a clock,
+            # and the first server's fault must not end before the last one's begins.
+            self._endings += [
+                (one, asyncio.create_task(self._end(one, seconds))) for one in begun
+            ]
 
     async def _end(self, fault: ServerFault, seconds: float) -> None:
         servers = self._cluster.servers
@@ -385,7 +405,7 @@ def _choices(
     """Return the values from which each field of `At` is drawn, the simplest value first."""
     names = [f"server{number + 1}" for number in range(servers)]
     # Each field takes draws from the seed. So these are drawn only if one of the kinds reads them,
-    # or the default kinds would draw other schedules than in earlier releases.
+    # or a seed would draw other schedules of the other kinds than in earlier releases.
     optional: dict[str, Sequence[Any]] = {
         "other": ("", *names),
         "one_way": (False, True),
@@ -430,6 +450,8 @@ def _search(
         # A link needs two servers, and the leader may turn out to be the other one.
         if fields["server"] in {LEADER, fields.get("other")}:
             fields["other"] = ""
+        if fields["kind"] in HIDDEN_BY_MAJORITY:
+            fields["server"] = ""
         options = {name: fields[name] for name in OPTIONS[fields["kind"]]}
         return At(fields["request"], fields["kind"], **options)
 

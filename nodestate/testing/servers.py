@@ -19,6 +19,7 @@ from nodestate.config.settings import split_address
 from nodestate.errors import NodestateError
 from nodestate.local.faults import (
     FOLLOWER,
+    HIDDEN_BY_MAJORITY,
     KILL,
     LEADER,
     PAUSE,
@@ -162,6 +163,18 @@ class Servers:
         self._set_switches()
         for process in self.processes.values():
             await self.kill(process)
+
+    async def spread(self, wanted: ServerFault) -> list[ServerFault]:
+        """Return the faults to `begin` for a fault that may name no server.
+
+        Such a fault hits a majority, the leader first, if the majority would hide a single one.
+        """
+        if wanted.server or wanted.kind not in HIDDEN_BY_MAJORITY:
+            return [wanted]
+        leader = (await self.find(LEADER)).files.name
+        # The clock of a server that is down or cut off does not count towards the cluster's time.
+        names = list(dict.fromkeys([leader, *self._present(), *self._names]))
+        return [replace(wanted, server=one) for one in names[: len(names) // 2 + 1]]
 
     async def begin(self, wanted: ServerFault) -> ServerFault:
         """Begin a fault, whose servers may be given as for `find`; return it, for `end`.

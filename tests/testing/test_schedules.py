@@ -186,7 +186,7 @@ def test_the_default_kinds_and_their_fields_stay_so_that_a_seed_draws_the_same(
 
     _, kinds, choices, *_ = search.call_args.args
     assert " ".join(kinds) == (
-        "lose_answers lose_requests answer_with slow isolate pause kill skew_clock"
+        "lose_answers lose_requests answer_with slow isolate pause kill"
     )
     assert list(choices.items()) == [
         ("request", range(1, 6)),
@@ -208,6 +208,44 @@ def test_a_drawn_link_has_two_different_servers_or_goes_to_all(monkeypatch):
     assert [pair for pair in pairs if pair[0] in {"leader", pair[1]}] == []
     assert {one.one_way for one in steps} == {False, True}
     assert len({one.delay_s for one in steps}) == 3
+
+
+@pytest.mark.slow
+def test_drawn_faults_that_a_majority_would_hide_name_no_server(monkeypatch):
+    steps = drawn(monkeypatch, "slow_disk", "skew_clock", schedules=8)
+
+    assert {(x.kind, x.server) for x in steps} == {
+        ("slow_disk", ""),
+        ("skew_clock", ""),
+    }
+
+
+def test_a_step_shows_its_server_unless_that_is_the_default_of_its_kind():
+    assert repr(At(1, "kill", server="leader")) == 'At(1, "kill")'
+    assert repr(At(1, "slow_disk")) == 'At(1, "slow_disk")'
+    named = At(1, "slow_disk", server="leader")
+    assert repr(named) == 'At(1, "slow_disk", server="leader")'
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("server", "is_met"), [("", True), ("leader", False)])
+def test_a_step_without_a_server_hits_a_majority(server, is_met):
+    steps = [
+        At(1, "slow_disk", server=server, delay_s=0.5, seconds=60),
+        At(1, "skew_clock", server=server, seconds=60),
+    ]
+
+    @given_faults(replay=steps, virtual_time=True)
+    def writes(cluster, faults):
+        with faults, SyncClient(cluster.urls) as tool:
+            tool.nodes.list()
+            began_s = time.monotonic()
+            node = tool.nodes.read(tool.nodes.register_external({"Name": "a"}).id)
+            assert (time.monotonic() - began_s >= 0.5) == is_met
+            assert (node.events[0].timestamp.ns / 1e9 - time.time() > 3000) == is_met
+        assert cluster.servers.faults == []
+
+    writes()
 
 
 def test_a_step_gives_its_fault_only_the_amount_that_its_kind_reads():

@@ -166,12 +166,11 @@ def test_the_majority_hides_one_slow_disk_but_not_two(virtual, role):
             assert 0.5 <= write(virtual.leader(), "slow") < 0.6
 
 
-def test_a_majority_of_slow_disks_delays_a_write(cluster):
-    with (
-        cluster.slow_disk("server1", seconds=0.1),
-        cluster.slow_disk("server2", seconds=0.1),
-    ):
+def test_slow_disks_without_a_name_are_a_majority_and_delay_a_write(cluster):
+    with cluster.slow_disk(seconds=0.1):
+        assert len(cluster.servers.faults) == 2
         assert until(lambda: write(cluster.leader(), f"n{time.monotonic()}")) >= 0.1
+    assert cluster.servers.faults == []
 
 
 def test_a_leader_with_a_slow_disk_can_be_killed(virtual):
@@ -263,6 +262,10 @@ def test_only_a_majority_of_wrong_clocks_moves_the_time(virtual):
         with virtual.skew_clock("follower", seconds=3600):
             assert ahead_s("two") == pytest.approx(3600, abs=2)
     assert ahead_s("none") == pytest.approx(0, abs=2)
+    # Without a name, the fault goes to a majority of which no server is down.
+    with virtual.kill("follower"), virtual.skew_clock(seconds=3600) as url:
+        assert ahead_s("unnamed") == pytest.approx(3600, abs=2)
+        assert url == virtual.leader()
 
 
 def test_wiping_all_servers_in_turn_loses_nothing(cluster):
