@@ -499,6 +499,8 @@ class SimulatedRun:
         self.key = (self.allocation_id, self.task)
         self.is_kept = machine.driver.keeps_tasks
         self.is_stopping = self.has_ended = self._is_asked = False
+        self._held: list[Callable[[], None]] = []
+        """The effects of the signals that wait for a hanging driver."""
         self.exit: Exit | None = None
         self.cause: Cause | None = None
         self.started_s, self.ended_s = machine.loop.time(), math.inf
@@ -550,6 +552,12 @@ class SimulatedRun:
             stop_s = self._behaviour.stop_s
             self._deliver(cause, partial(self._machine.later, stop_s, self.end, code))
 
+    def withdraw_stop(self) -> bool:
+        if self.cause not in (None, "task") or not self._held:
+            return False
+        self._held.clear()
+        return True
+
     def kill(self, cause: Cause = "agent") -> None:
         if self.exit is None:
             self._note("kill", signal.SIGKILL, cause)
@@ -567,12 +575,19 @@ class SimulatedRun:
         machine.struck["signals held up by a hang"] += is_held or machine.stops.is_on
 
         def pass_on() -> None:
-            if self.exit is None and not (is_held and sender.is_dead):
+            if self.exit is None:
                 self.cause = self.cause or cause
                 machine.stops.after(effect)
 
+        def release() -> None:
+            if effect in self._held:
+                self._held.remove(effect)
+                if not sender.is_dead:
+                    pass_on()
+
         if is_held:
-            machine.driver.hang.after(pass_on)
+            self._held.append(effect)
+            machine.driver.hang.after(release)
         else:
             pass_on()
 

@@ -655,6 +655,28 @@ async def test_a_lost_allocations_exit_is_reported_though_its_record_is_damaged(
     assert (node.status(), node.events()) == ("complete", ["Started", "Terminated"])
 
 
+@pytest.mark.parametrize("has_signal_left", [False, True])
+@virtual
+async def test_an_exit_counts_as_success_if_the_last_agents_signal_met_a_silent_driver(
+    node, has_signal_left
+):
+    hang = node.machine.driver.hang
+    node.add("batch", task("run_s=10 stop_s=3 stop_code=0"))
+    await node.at(2)
+    hang.set(is_on=not has_signal_left)
+    node.work.interrupt()
+    await node.at(3)
+    hang.set(is_on=True)
+    node.told_to_stop.set()
+    await node.running
+    node.start()
+    hang.set(is_on=False)
+    await asyncio.sleep(30)
+
+    assert node.status() == "complete"
+    assert len(node.times("start")) == 1 + has_signal_left
+
+
 @virtual
 async def test_a_removed_node_keeps_an_exit_without_a_record_until_it_has_joined_again(
     node,

@@ -137,8 +137,10 @@ async def test_a_stop_waits_for_docker_and_then_grants_the_kill_timeout(node, si
 
 
 async def test_the_next_agent_sends_the_stop_signal_that_docker_missed_before_sigkill(
-    node, is_outwaiting
+    node, is_outwaiting, monkeypatch
 ):
+    # The first agent stands for one that is killed, and so withdraws nothing.
+    monkeypatch.setattr(docker_run.Container, "withdraw_stop", lambda _: False)
     fields = {"KillTimeout": 300 * MS, "KillSignal": "SIGUSR1"}
     async with node.running(keeps_tasks=True):
         web = await running(node, "service", container(fields=fields))
@@ -170,6 +172,36 @@ async def test_a_task_that_exits_before_a_delayed_signal_is_terminated_not_kille
         await node.becomes("complete")
 
     assert node.events()[-1] == "Terminated"
+
+
+async def test_a_stop_signal_that_docker_may_have_taken_is_not_withdrawn(node):
+    async def never_answer(_):
+        asked.set()
+        await asyncio.Event().wait()
+
+    asked, node.engine.before["kill"] = asyncio.Event(), never_answer
+    async with node.running(keeps_tasks=True):
+        await running(node, "batch")
+        node.stop()
+        await asked.wait()
+
+    record = node.agent.allocations[node.stored.id].record
+    assert not record.tasks["web"].stop.is_waiting
+
+
+async def test_a_task_that_finishes_after_its_agent_could_not_signal_it_is_done(
+    node, silence
+):
+    async with node.running():
+        web = await running(node, "batch")
+        await silence[0]()
+    web.end(0)
+    await silence[1]()
+
+    async with node.running():
+        await soon(lambda: "Terminated" in node.events())
+
+        assert node.events()[-1] == "Terminated"
 
 
 async def test_a_start_waits_for_docker_and_uses_up_no_restart(node, silence):

@@ -3,8 +3,8 @@
 A task never runs again once its end is known to a server or is in the synced record. That guarantee
 has two gaps:
 
-- If the agent ends between recording a restart and sending its signal, the task runs again even
-  if it finishes meanwhile.
+- If the agent dies between recording a stop signal and sending it, the task may run again even if
+  it finishes meanwhile. A silent driver makes that time long.
 - If the disk refuses every attempt, the next agent has an older record. Until a server answers,
   that agent may start a task that has ended. If the record lacks a stop signal, that agent also
   counts the task's exit code 0 as success.
@@ -117,7 +117,7 @@ class Recorder:
         await self.until(lambda: self._tried_version >= version or unless())
 
     async def until_saved_or_stalled(
-        self, wait_s_max: float, on_wake: Callable[[], None]
+        self, wait_s_max: float, on_wake: Callable[[], None] = lambda: None
     ) -> None:
         """Wait until a save of the present record has been tried, or the disk is stalled.
 

@@ -32,7 +32,7 @@ from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.lifecycle.record import RunPhase, StopCause, TaskRecord
 from nodestate.agents.host.lifecycle.steps import REGISTRY_S_MAX, Act
 from nodestate.agents.host.machine import Machine
-from nodestate.agents.host.recorder import Recorder
+from nodestate.agents.host.recorder import SAVE_S_MAX, Recorder
 from nodestate.agents.host.supervisor import Launch
 from nodestate.agents.host.task_secrets import TaskSecrets
 from nodestate.agents.host.templates.changes import TaskControl
@@ -289,14 +289,22 @@ class TaskRunner:
         recorder.put(recorder.record.with_task(self.name, network=self.network))
         self.run = run
         self.is_launching = False
-        inherited = self.task.stop  # an earlier agent may have sent that stop's signal
+        # An earlier agent may have sent the signal of a stop that it has left.
+        is_unsignalled = self.task.stop is None or self.task.stop.is_waiting
         try:
             end = end or await run.wait()
+        except asyncio.CancelledError:
+            # The agent ends. If the task finishes later, the next agent must not take that exit for
+            # the effect of a signal, and run the task again.
+            if is_unsignalled and run.withdraw_stop():
+                recorder.put(inputs.signal_withdrawn(recorder.record, self.name))
+                await recorder.until_saved_or_stalled(SAVE_S_MAX)
+            raise
         finally:
             self.run = None  # also when cancelled: the driver closes a kept run's files
         if self._recorder.record.stop is not None:
             self.close_templates()
-        if inherited is None or inherited.is_waiting:
+        if is_unsignalled:
             recorder.put(inputs.not_signalled(recorder.record, self.name, end))
         self._record(inputs.exited, end)
         # Once this returns, the driver removes the run, which so far holds the only durable copy of

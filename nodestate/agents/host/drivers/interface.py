@@ -98,6 +98,12 @@ class Run(Protocol):
         This never escalates: if the run does not end, the caller must call `kill`.
         """
 
+    def withdraw_stop(self) -> bool:
+        """Call off a stop signal that still waits for a silent driver; say whether there was one.
+
+        If so, neither that signal nor a `kill` that has followed it reaches the run.
+        """
+
     def kill(self) -> None:
         """End the run, so that `wait` returns."""
 

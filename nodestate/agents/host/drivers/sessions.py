@@ -73,6 +73,9 @@ class Supervised(ABC):
     def ask_to_stop(self, number: int | None) -> None:
         self.send_signal(number or signal.SIGINT)
 
+    def withdraw_stop(self) -> bool:
+        return False
+
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
         self.thaw()

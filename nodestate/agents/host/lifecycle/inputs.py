@@ -354,7 +354,13 @@ def not_signalled(record: AllocationRecord, name: str, end: Exit) -> AllocationR
     stop = record.tasks[name].stop
     if stop is None or not (stop.stage is StopStage.SIGNALLING or end.is_before_signal):
         return record
-    return record.with_task(name, stop=replace(stop, stage=StopStage.DELAYING))
+    return signal_withdrawn(record, name)
+
+
+def signal_withdrawn(record: AllocationRecord, name: str) -> AllocationRecord:
+    """Set a stop back to before its signal, which has not reached the run and never will."""
+    stop = record.tasks[name].stop
+    return record.with_task(name, stop=stop and replace(stop, stage=StopStage.DELAYING))
 
 
 def exited(

@@ -70,6 +70,11 @@ class Container:
     def ask_to_stop(self, number: int | None) -> None:
         self._asking = self._spawn(self._ask_to_stop(number))
 
+    def withdraw_stop(self) -> bool:
+        # `_kill` waits for `_asking`, and so is cancelled with it.
+        asking = self._asking
+        return asking is not None and not self._signalled_ns and asking.cancel()
+
     def kill(self) -> None:
         self._spawn(self._kill())
 
