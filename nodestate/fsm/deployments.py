@@ -137,11 +137,9 @@ def _evaluation(
     return EvaluationCreated(replace(made.evaluation, deployment_id=deployment.id))
 
 
-def _extended(state: State, group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
+def _extended(group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
     """Return the group with its progress deadline restarted, if that deadline is running."""
-    if not group.require_progress_by.ns:
-        return group
-    return with_new_deadline(group, state.deadline_start_ns(at_ns))
+    return with_new_deadline(group, at_ns) if group.require_progress_by.ns else group
 
 
 # Counters and deadlines, which follow from changes of allocations
@@ -172,7 +170,9 @@ def with_counters(
         deployment = written.get(id_) or state.deployments.get(id_)
         if deployment is None or name not in deployment.task_groups:
             continue
-        group = _counted(state, deployment, allocation, at_ns)
+        group = _counted(
+            deployment, state.allocations.get(allocation.id), allocation, at_ns
+        )
         if group != deployment.task_groups[name]:
             groups = deployment.task_groups | {name: group}
             written[id_] = changed_deployment(
@@ -188,11 +188,10 @@ def with_counters(
 
 
 def _counted(
-    state: State, deployment: Deployment, after: Allocation, at_ns: int
+    deployment: Deployment, before: Allocation | None, after: Allocation, at_ns: int
 ) -> DeploymentGroup:
     """Return the allocation's deployment group, with counters and deadline after the change."""
     group = deployment.task_groups[after.task_group]
-    before = state.allocations.get(after.id)
     if before is None or before.deployment_id != deployment.id:
         group = replace(group, placed_allocs=group.placed_allocs + 1)
         if is_canary(after):
@@ -200,7 +199,7 @@ def _counted(
             group = replace(group, placed_canaries=canaries)
         if group.require_progress_by.ns:
             return group
-        return with_new_deadline(group, state.deadline_start_ns(at_ns))
+        return with_new_deadline(group, at_ns)
     old_verdict = first_verdict(before)
     new_verdict = first_verdict(after)
     healthy_count = group.healthy_allocs
@@ -221,7 +220,7 @@ def _counted(
     has_left = deployment.is_active and is_done(before) and not is_done(after)
     if has_left or (new_verdict and not old_verdict):
         # Use the server's time, because an agent's clock may be ahead or behind.
-        return with_new_deadline(group, state.deadline_start_ns(at_ns))
+        return with_new_deadline(group, at_ns)
     return group
 
 
@@ -355,7 +354,7 @@ def decide_rested(
     for id_ in sorted(ids):
         deployment = state.deployments[id_]
         groups = {
-            name: _extended(state, group, at_ns)
+            name: _extended(group, at_ns)
             for name, group in deployment.task_groups.items()
         }
         restarted = changed_deployment(deployment, index, at_ns, task_groups=groups)
@@ -476,8 +475,7 @@ def decide_pause(
         status=status,
         status_description=IS_PAUSED,
         task_groups={
-            name: _extended(state, group, at_ns)
-            for name, group in found.task_groups.items()
+            name: _extended(group, at_ns) for name, group in found.task_groups.items()
         },
     )
     events: list[Event] = [DeploymentStatusUpdated(deployment)]
@@ -533,7 +531,7 @@ def _promote(
     if faults:
         return Refused(RefusalCode.CONFLICT, fault_list(faults))
     for name in names:
-        groups[name] = replace(_extended(state, groups[name], at_ns), promoted=True)
+        groups[name] = replace(_extended(groups[name], at_ns), promoted=True)
     promoted = changed_deployment(deployment, index, at_ns, task_groups=groups)
     canaries = [
         AllocationPromoted(

@@ -90,7 +90,7 @@ def decide_set_drain(
         command = replace(command, meta=_meta_with_reason(node, command))
     if command.strategy is None:
         return _decide_stop(state, node, command, index, details)
-    strategy = strategy_from(state, node, command.strategy, command.at_ns)
+    strategy = strategy_from(node, command.strategy, command.at_ns)
     if inherits_start_first(node, command):
         strategy = replace(strategy, start_first=True)
     if node.holds:
@@ -176,9 +176,7 @@ def _meta_with_reason(node: Node, command: SetDrain) -> dict[str, str]:
     return dict(sorted(meta.items()))
 
 
-def strategy_from(
-    state: State, node: Node, asked: DrainStrategy, at_ns: int
-) -> DrainStrategy:
+def strategy_from(node: Node, asked: DrainStrategy, at_ns: int) -> DrainStrategy:
     """Return the strategy to store, with its `force_deadline` counted from `at_ns`.
 
     A `deadline` of 0 or less gives no `force_deadline`. If the node is draining already,
@@ -187,9 +185,7 @@ def strategy_from(
     started_at = Timestamp(at_ns)
     if node.drain_strategy is not None:
         started_at = node.drain_strategy.started_at
-    deadline = NO_TIME
-    if asked.deadline > 0:
-        deadline = Timestamp(state.deadline_start_ns(at_ns) + asked.deadline)
+    deadline = Timestamp(at_ns + asked.deadline) if asked.deadline > 0 else NO_TIME
     return DrainStrategy(
         deadline=asked.deadline,
         ignore_system_jobs=asked.ignore_system_jobs,

@@ -91,7 +91,7 @@ def decide_set_hold(
     hold = replace(
         new_hold(state, command, command.owner),
         until=Timestamp(command.until_ns),
-        drain=_drain_of(state, node, known, command),
+        drain=_drain_of(node, known, command),
         meta=dict(sorted(command.meta.items())) if command.meta else None,
         wait=_wait_of(state, known, command),
     )
@@ -128,9 +128,7 @@ def _refuse_hold(node: Node, command: SetHold) -> Refused | None:
     return None
 
 
-def _drain_of(
-    state: State, node: Node, known: Hold | None, command: SetHold
-) -> DrainStrategy | None:
+def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy | None:
     """Return the drain that the command asks for, if any; `known` is the owner's previous hold.
 
     If a hold is renewed with the same `deadline`, its drain is still forced at the original time.
@@ -147,7 +145,7 @@ def _drain_of(
             ignore_system_jobs=asked.ignore_system_jobs,
             start_first=asked.start_first,
         )
-    return drains.strategy_from(state, node, asked, command.at_ns)
+    return drains.strategy_from(node, asked, command.at_ns)
 
 
 def _wait_of(state: State, known: Hold | None, command: SetHold) -> int | UnsetType:

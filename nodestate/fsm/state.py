@@ -45,7 +45,7 @@ from nodestate.model.acl import (
 from nodestate.model.admission import Admission
 from nodestate.model.allocation import COMPLETE, LOST, Allocation, InstanceName
 from nodestate.model.batch import PERIODIC_INFIX, LaunchCursor
-from nodestate.model.clock_steps import SLACK_NS, ClockStep, in_present
+from nodestate.model.clock_steps import ClockStep, in_present
 from nodestate.model.deployment import Deployment, ScalingHistory, latest_of
 from nodestate.model.erasure import Erasure
 from nodestate.model.evaluation import Evaluation
@@ -674,19 +674,6 @@ class State(Tables):
         """
         steps = self.clock_steps
         return in_present(steps, at_ns, now_ns) if steps else at_ns
-
-    def deadline_start_ns(self, at_ns: int) -> int:
-        """Return the time from which a deadline counts that a command stamped `at_ns` sets.
-
-        A command may get its time before a step forward, and enter the log after the step. Its
-        deadline would then be overdue at once.
-        """
-        setting = self.settings.get(CLOCK)
-        if type(setting) is not ClockSteps or not setting.logged:
-            return at_ns
-        last = setting.logged[-1]
-        is_stale = last.before_ns <= at_ns + SLACK_NS < last.after_ns
-        return at_ns + last.length_ns if is_stale else at_ns
 
     @property
     def later_fields_index(self) -> int:

@@ -75,13 +75,13 @@ def test_a_drain_that_got_the_new_time_before_the_step_was_logged_stays(by_s):
     assert cluster.drain_left_s() == 600
 
 
-def test_a_drain_that_got_the_old_time_after_the_step_was_logged_is_not_overdue():
+def test_a_drain_that_got_the_new_time_and_waited_for_the_step_is_not_put_off():
     cluster = running(service()).step(YEAR_S)
-    cluster.now_ns -= YEAR_S * SECOND_NS
+    cluster.now_ns -= 20 * SECOND_NS
     cluster.drain(1, deadline_s=600)
-    cluster.now_ns += YEAR_S * SECOND_NS
+    cluster.now_ns += 20 * SECOND_NS
 
-    assert cluster.drain_left_s() == 600
+    assert cluster.drain_left_s() == 580
 
 
 def test_a_drain_that_began_after_the_last_known_sighting_has_no_more_than_its_deadline():
