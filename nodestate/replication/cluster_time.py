@@ -101,13 +101,16 @@ class ClusterClock:
     def confirms(self, at_ns: int) -> bool:
         """Say whether a command stamped `at_ns` may be proposed: false until the time is set.
 
-        Raises `NoLeaderError` if the time was corrected lately, and the timestamp is more than
-        `STAMP_ERROR_NS_MAX` from the corrected time.
+        Raises as `check_stamp` does.
         """
+        self.check_stamp(at_ns)
+        return self._is_set.is_set()
+
+    def check_stamp(self, at_ns: int) -> None:
+        """Raise `NoLeaderError` if the time was corrected lately, and `at_ns` is far from it."""
         was_corrected = self.monotonic_s() < self._checks_stamps_until_s
         if was_corrected and abs(self.now_ns() - at_ns) > STAMP_ERROR_NS_MAX:
             raise NoLeaderError(TIME_CORRECTED)
-        return self._is_set.is_set()
 
 
 class Span(NamedTuple):
@@ -198,6 +201,7 @@ class Timekeeper:
                 before_term=replica.status().term
             ),
         )
+        replica.on_change(self.watched.on_leadership_changed)
         replica.peer_requests.plain_answers[CLOCK] = self._answer
         metrics.gauge(
             "nodestate_replication_clock_offset_seconds",

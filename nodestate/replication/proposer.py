@@ -180,9 +180,7 @@ class LogProposer:
         if isinstance(checked, Refused):
             return checked
         if not self._clock.is_steady:
-            self._clock.confirms(
-                checked.at_ns
-            )  # raises for a time from before a correction
+            self._clock.check_stamp(checked.at_ns)
         self._enter()
         started_at_s = self._clock.monotonic_s()
         proposals = self._replica.proposals

@@ -44,6 +44,10 @@ class WatchedTime:
         if sighting is not None and (self.noted is None or sighting > self.noted):
             self.noted = sighting
 
+    def on_leadership_changed(self) -> None:
+        """Forget `admitted_ns`: until this server leads again, another may log a step."""
+        self.admitted_ns = range(0)
+
     def _newest(self) -> Sighting | None:
         """Return the newest sighting. A step that was logged since counts as one."""
         steps = self._view.state().logged_steps

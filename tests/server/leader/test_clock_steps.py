@@ -184,6 +184,28 @@ async def test_a_write_with_a_time_that_no_leader_watches_is_refused(role, by_s)
 
 
 @in_virtual_time
+async def test_a_server_that_leads_again_refuses_the_time_of_its_earlier_term():
+    async with three_servers() as cluster:
+        first, other = server_of(cluster, "leader"), server_of(cluster, "follower")
+        old_ns = first.clock.now_ns()
+        await first.administration.transfer_leadership(other.server_id, deadline_s=5)
+        cluster.sleep(NIGHT_S * SECOND_NS)
+        await until(lambda: first.replica.state().clock_steps)
+        writes = []
+
+        def write_once_elected():
+            if first.replica.engine.is_leader() and not writes:
+                writes.append(asyncio.ensure_future(write(first, old_ns)))
+
+        first.replica.on_change(write_once_elected)
+        await other.administration.transfer_leadership(first.server_id, deadline_s=5)
+        await until(lambda: writes)
+
+        with pytest.raises(NoLeaderError):
+            await writes[0]
+
+
+@in_virtual_time
 async def test_a_decision_from_under_a_clock_that_was_mended_since_is_refused():
     """The time was wrong too briefly for a step, which would have made the decision void."""
     async with three_servers() as cluster:
