@@ -3,6 +3,9 @@
 What stops work or deletes a record counts only the time that a leader has watched. What grants or
 expires follows the clock. The checks compute no deadline, and never read the state's steps: they
 note when a wait begins and ends in the log, and ask `true_time` how long that really was.
+
+A state before `CLOCK_STEPS_VERSION` cannot log a step, so the waits that begin in it are not judged.
+A new cluster has such a state while a server is missing that no leader has yet been connected to.
 """
 
 from collections import Counter
@@ -24,6 +27,7 @@ from nodestate.model.event import AllocationChanged, NodeDrainUpdated, StateRest
 from nodestate.model.holds import ELIGIBILITY, hold_of
 from nodestate.model.node import DrainStrategy, Hold, Node, NodeKey, NodeStatus
 from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import CLOCK_STEPS_VERSION
 
 NOT_EARLY: Final = "no step of the time stops work or deletes a record early"
 NOT_LATE: Final = "no step of the time puts a deadline off"
@@ -67,6 +71,7 @@ class _Running(NamedTuple):
     wait: _Wait
     began_s: float
     owed_since_s: float
+    is_judged: bool = True
 
 
 class StepJudge:
@@ -95,7 +100,9 @@ class StepJudge:
         if not replayed.events:
             return
         now_s, command = self._logged_s[replayed.at_index], replayed.command
-        if isinstance(command, commands.StepClock):
+        if replayed.before.version < CLOCK_STEPS_VERSION:
+            self._decided = None
+        elif isinstance(command, commands.StepClock):
             self._steps_s.append(now_s)
             self._check_counted(now_s, command.before_ns, f"{replayed.at_index}")
             self._decided = now_s, command.at_ns
@@ -172,9 +179,10 @@ class StepJudge:
             elif known is None or not (is_step or known.wait.mark == wait.mark):
                 began_s = self._time.stamped_s(wait.stamp_ns or command.at_ns, now_s)
                 self._first_s.setdefault(key, began_s)
-                running[key] = _Running(wait, began_s, now_s)
+                is_judged = replayed.before.version >= CLOCK_STEPS_VERSION
+                running[key] = _Running(wait, began_s, now_s, is_judged)
             elif known.wait.is_owed != wait.is_owed:
-                running[key] = _Running(wait, known.began_s, now_s)
+                running[key] = known._replace(wait=wait, owed_since_s=now_s)
             else:
                 running[key] = (
                     known if known.wait == wait else known._replace(wait=wait)
@@ -185,9 +193,9 @@ class StepJudge:
         self._running = running
 
     def _check_early(self, key: Key, now_s: float, index: int) -> None:
-        if key not in self._running:
+        if key not in self._running or not self._running[key].is_judged:
             return
-        wait, began_s, _ = self._running[key]
+        wait, began_s, _, _ = self._running[key]
         self.counts[f"waits judged: {key[0]}"] += 1
         self.counts[f"waits judged across a step: {key[0]}"] += began_s < max(
             self._steps_s, default=0
@@ -198,12 +206,12 @@ class StepJudge:
             self._blame(NOT_EARLY, f"{index}: the wait of {' '.join(key)} {text}")
 
     def _check_late(self, key: Key, now_s: float) -> None:
-        wait, _, since_s = self._running[key]
+        wait, _, since_s, is_judged = self._running[key]
         length_s = wait.length_ns / 1e9
         limit_s = length_s + LATE_S_MAX
         if key[0] == "record":
             limit_s += self._config.gc_interval_s
-        if not wait.is_owed or now_s - since_s <= limit_s:
+        if not (is_judged and wait.is_owed) or now_s - since_s <= limit_s:
             return
         if (passed_s := self._least_s(since_s, now_s)) > limit_s:
             text = f"lasts {passed_s:.0f} s from {since_s:.1f} s on, not {length_s:g} s"
