@@ -15,7 +15,8 @@ A command that changes the cluster first wakes a keeper that Ctrl-Z has suspende
 ends (`healing`) as a change of the list, from which a pure function computes each server's
 `switches`: numbers in a shared file, which the server's `switched` parts obey. Only killing and
 pausing need a signal instead. The keeper ends faults whose time is over, and its `reporter` tells
-the terminal and the servers of each. `storm` draws faults from a seed.
+the terminal and the servers of each. `storm` draws faults from a seed, and ends by `comparing` the
+servers' data. `aimed_storm` aims the faults at a command, whose requests it sees in its `relays`.
 
 Apart from `switched`, this package deals with servers only from outside: through their
 configuration files and signals (`processes`), and over HTTP (`probe`, `members`).

@@ -41,7 +41,7 @@ from nodestate.local.processes import (
     program_off_path,
     program_to_type,
 )
-from nodestate.local.reporter import Reporter
+from nodestate.local.reporter import Reporter, with_time
 from nodestate.local.stopping import wait_for_stop
 from nodestate.system.portable import may_exist
 
@@ -93,7 +93,10 @@ class Keeper:
         """
         self.cluster = cluster
         self._guests = guests
-        self._say = cluster.say
+        # Every line gets the time of day, also the guests' lines, except the greeting: scripts
+        # wait for its `ready`, and users paste its commands.
+        self._greet = say = cluster.say
+        self._say = cluster.say = lambda text: say(with_time(text))
         self._processes = [
             ServerProcess(files, _environment(cluster, files, http_host))
             for files in cluster.servers
@@ -152,7 +155,7 @@ class Keeper:
                     await guests.enter_async_context(guest(self.cluster))
                     for guest in self._guests
                 ]
-                self._say(_greeting(self.cluster, leader, welcomes))
+                self._greet(_greeting(self.cluster, leader, welcomes))
                 await self._watch(session, Reporter(self.cluster, leader))
             finally:
                 self._begin_to_stop()

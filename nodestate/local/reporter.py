@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Final
 
 import aiohttp
@@ -20,8 +21,15 @@ from nodestate.local.processes import (
     ServerFiles,
 )
 from nodestate.local.switches import FaultsSeen
+from nodestate.model.text import NANOSECONDS
 
 WATCH_S: Final = 0.25
+
+
+def with_time(text: str) -> str:
+    """Put the time of day before a line, so that it can be laid beside a tool's log."""
+    now = datetime.fromtimestamp(SystemClock().now_ns() / NANOSECONDS, UTC)
+    return f"{now:%H:%M:%S}.{now.microsecond // 100_000}Z {text}"
 
 
 class Reporter:

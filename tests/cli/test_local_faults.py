@@ -12,7 +12,9 @@ import pytest
 from nodestate.cli.catalog import all_commands
 from nodestate.cli.cluster import local_faults
 from nodestate.local import breaking
+from nodestate.local.aimed_storm import CannotRunError
 from nodestate.local.cluster import INSTALLED
+from nodestate.local.ending import ClusterError
 from nodestate.local.faults import KINDS, ServerFault
 from nodestate.local.storm import command_words, draw_blows
 from nodestate.testing.cluster import Cluster
@@ -100,6 +102,7 @@ def test_a_fault_without_a_time_lasts(injected, words, fault):
         ("skew-clock a -by 4000d", "at most ten years"),
         ("pause a -for 0s", "-for must be a positive duration"),
         ("storm -for soon", "Failed to parse -for"),
+        ("storm curl", "a command to run goes behind --"),
         ("wipe a -for 1s", "not defined: -for"),
         ("partition a b c", "one or two arguments"),
     ],
@@ -130,5 +133,27 @@ def test_a_storm_has_a_seed_and_repeats_the_address_in_its_commands(
 
     local(f"storm {flags}", ids=SimpleNamespace(jitter=lambda: 0.5))
 
-    cluster, *given, _ = run.call_args.args
-    assert (given, cluster.wording.command("heal")) == ([seed, for_s], heal)
+    (storm,) = run.call_args.args
+    assert (storm.seed, storm.for_s) == (seed, for_s)
+    assert storm.cluster.wording.command("heal") == heal
+
+
+@pytest.mark.parametrize(
+    ("outcome", "code"),
+    [
+        (0, 0),
+        (7, 7),
+        (ClusterError("the servers do not agree"), 125),
+        (CannotRunError("tool", PermissionError(13, "Permission denied")), 126),
+        (CannotRunError("tool", FileNotFoundError(2, "No such file")), 127),
+    ],
+)
+def test_a_storm_has_its_commands_exit_code_unless_it_fails_itself(
+    monkeypatch, outcome, code
+):
+    monkeypatch.setattr("nodestate.cli.cluster.local.find_running", Mock())
+    run = Mock(side_effect=[outcome])
+    monkeypatch.setattr(local_faults, "run_aimed_storm", run)
+
+    assert local("storm -- tool -for x").code == code
+    assert run.call_args.args[1] == ["tool", "-for", "x"]

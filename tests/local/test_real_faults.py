@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import subprocess
+import sys
 import threading
 import time
 from contextlib import contextmanager, suppress
@@ -21,6 +22,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.unforked]
 NUMBERS = itertools.count()
+TIME = r"\d\d:\d\d:\d\d\.\dZ"
 
 
 class Terminal:
@@ -133,6 +135,26 @@ def test_up_ends_a_fault_in_time_and_starts_the_server_that_it_has_stopped(termi
     until(lambda: "server3 serves again" in terminal.up.output()[before:])
 
 
+def test_a_storm_pauses_its_commands_server_and_compares_data_under_writes(terminal):
+    # The tool ends at its first request that gets no answer in time.
+    tool = """
+import os, urllib.request
+while True:
+    urllib.request.urlopen(os.environ["NOMAD_ADDR"] + "/v1/status/leader", timeout=5).close()
+"""
+    before = len(terminal.up.output())
+
+    with terminal.writing(), terminal.storm("--", sys.executable, "-c", tool) as storm:
+        said = storm.stdout.read()
+        assert storm.wait(DONE_S) == 1
+
+    assert re.search(rf"(?m)^nodestate local pause server1 -for 30s  # {TIME} ", said)
+    assert re.search("closed its connection after .*, exited with 1 after", said)
+    assert "all have equal data at entry" in said
+    assert re.search(rf"(?m)^{TIME} server1 is paused", terminal.up.output()[before:])
+    assert "\nready\n" in terminal.up.output()
+
+
 @pytest.mark.release
 def test_heal_adds_a_removed_server_which_a_wipe_needs(terminal):
     until(
@@ -242,7 +264,7 @@ def test_no_fault_outlasts_a_storm_that_is_interrupted(terminal, number):
         if number == signal.SIGKILL:
             until(terminal.is_whole)
         else:
-            assert "# all servers agree" in storm.stdout.read()
+            assert "all servers agree" in storm.stdout.read()
             assert storm.wait(DONE_S) == 0
 
 
@@ -250,8 +272,12 @@ def test_no_fault_outlasts_a_storm_that_is_interrupted(terminal, number):
 def test_a_storm_on_five_servers_loses_nothing_and_no_fault_outlasts_up(tmp_path):
     with running_up(tmp_path, "-acl", "-servers=5", "-data-dir=kept") as up:
         terminal = Terminal(up)
-        with terminal.writing(), terminal.storm("-for=1m", "-seed=7") as storm:
-            assert storm.stdout.read().count("nodestate local ") > 2
+        with terminal.writing(), terminal.storm("-for=1h", "-seed=7") as storm:
+            # Count faults, and not seconds: on a busy machine, one restart may take a minute.
+            faults = (x for x in storm.stdout if x.startswith("nodestate local "))
+            assert len(list(itertools.islice(faults, 4))) == 4
+            storm.send_signal(signal.SIGTERM)
+            assert "all servers agree" in storm.stdout.read()
             assert storm.wait(DONE_S) == 0
         for line in ("partition server1", "fail-disk server2", "pause server3"):
             terminal.run(f"local {line}")

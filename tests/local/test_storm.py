@@ -1,22 +1,28 @@
 """Tests what `local storm` draws, and how it plays and ends, without servers."""
 
+import re
 from itertools import islice
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.local import storm
 from nodestate.local.cluster import INSTALLED
+from nodestate.local.comparing import NoTokenError
 from nodestate.local.ending import ClusterError
 from nodestate.local.faults import KINDS, ServerFault, what_to_expect
 from nodestate.local.members import CaughtUp
-from nodestate.local.storm import Blow, draw_blows, run_storm
+from nodestate.local.storm import Blow, Storm, draw_blows, run_storm
 
 KILL = Blow([ServerFault("kill", "leader")], 4)
 FILL = Blow([ServerFault("fill_disk", "follower")], 3)
-START = "# a storm of 10s, with -seed 7"
-KILLED = "nodestate local kill leader -for 4s  # leader is down"
-HEAL = "nodestate local heal"
+START = "# TIME a storm of 17s, with -seed 7"
+OPENING = "nodestate local kill s1 -for 3s  # TIME s1 is down"
+KILLED = "nodestate local kill leader -for 4s  # TIME s2 is down"
+HEAL = "nodestate local heal  # TIME"
+OPENED = [(0, "heal"), (2, "kill", 3), (5, "heal")]
 
 
 def blows(seed, server_count=3, count=90):
@@ -72,20 +78,26 @@ def stage(monkeypatch, tmp_path):
     def inject(_, fault, for_s):
         seen.done.append((seen.now_s, fault.kind, for_s))
         seen.term += 1
-        return fault
+        name = {"leader": "s2", "follower": "s1"}.get(fault.server, fault.server)
+        return replace(fault, server=name)
+
+    def say(line):
+        seen.said.append(re.sub(r"\d\d:\d\d:\d\d\.\dZ", "TIME", line))
 
     def agreement(*_):
         return CaughtUp("s1", seen.term, seen.term + (seen.now_s > seen.writes_from_s))
 
-    def play(*drawn):
+    def play(*drawn, for_s=17):
         monkeypatch.setattr(storm, "draw_blows", lambda *_: iter(drawn))
         cluster = SimpleNamespace(
             servers=[SimpleNamespace(config_path=config_path)] * 3,
+            names=["s1", "s2", "s3"],
+            token="",
             wording=INSTALLED,
             faults=lambda: seen.faults,
             refusal=ClusterError,
         )
-        run_storm(cluster, 7, 10, seen.said.append)
+        run_storm(Storm(cluster, 7, for_s, say))
 
     clock = SimpleNamespace(monotonic_s=lambda: seen.now_s)
     monkeypatch.setattr(storm, "SystemClock", lambda: clock)
@@ -93,6 +105,7 @@ def stage(monkeypatch, tmp_path):
     monkeypatch.setattr(storm, "inject", inject)
     monkeypatch.setattr(storm, "heal", lambda _: seen.done.append((seen.now_s, "heal")))
     monkeypatch.setattr(storm, "wait_for_agreement", agreement)
+    monkeypatch.setattr(storm, "compare_data", lambda *_: 44)
     seen.play = play
     return seen
 
@@ -101,26 +114,44 @@ def test_a_storm_plays_one_blow_after_another_and_heals_at_its_end(stage):
     stage.play(KILL, FILL, KILL)
 
     assert stage.done == [
-        (0, "heal"),
-        (0, "kill", 4),
-        (4, "heal"),
-        (6, "fill_disk", 3),
-        (9, "heal"),
-        (10, "heal"),
+        *OPENED,
+        (7, "kill", 4),
+        (11, "heal"),
+        (13, "fill_disk", 3),
+        (16, "heal"),
+        (17, "heal"),
     ]
     assert stage.said == [
         START,
+        OPENING,
         KILLED,
-        "nodestate local fill-disk follower -for 3s  # follower is on a full disk",
+        "nodestate local fill-disk follower -for 3s  # TIME s1 is on a full disk",
         HEAL,
-        "# all servers agree: s1 leads, and each has applied the log up to entry 4",
+        "# TIME faults by server: s1 2, s2 1, s3 0",
+        "# TIME all servers agree: s1 leads, and all have equal data at entry 44",
     ]
+
+
+def test_even_a_short_storm_kills_the_first_server(stage):
+    stage.play(KILL, for_s=1)
+
+    assert stage.done == [(0, "heal"), (0.5, "kill", 3), (1, "heal")]
+
+
+def test_a_storm_that_may_not_read_the_data_does_not_say_that_servers_agree(
+    stage, monkeypatch
+):
+    monkeypatch.setattr(storm, "compare_data", Mock(side_effect=NoTokenError))
+
+    stage.play()
+
+    assert "all servers have caught up; comparing their data needs" in stage.said[-1]
 
 
 def test_the_end_of_a_storm_cuts_its_last_blow_short(stage):
     stage.play(KILL._replace(for_s=60), KILL)
 
-    assert stage.done == [(0, "heal"), (0, "kill", 60), (10, "heal")]
+    assert stage.done == [*OPENED, (7, "kill", 60), (17, "heal")]
 
 
 def test_a_fault_of_a_disk_is_left_out_if_only_elections_have_written(stage):
@@ -128,16 +159,16 @@ def test_a_fault_of_a_disk_is_left_out_if_only_elections_have_written(stage):
 
     stage.play(KILL, FILL, FILL, KILL)
 
-    left_out = "# left out, because nothing writes: fill-disk follower -for 3s"
-    assert stage.said[:-1] == [START, KILLED, left_out, HEAL]
+    left_out = "# TIME left out, because nothing writes: fill-disk follower -for 3s"
+    assert stage.said[:-2] == [START, OPENING, KILLED, left_out, HEAL]
 
 
 def test_a_fault_of_a_disk_waits_a_moment_for_the_tools_first_write(stage):
-    stage.writes_from_s = 1
+    stage.writes_from_s = 8
 
     stage.play(FILL)
 
-    assert stage.done[1] == (2, "fill_disk", 3)
+    assert stage.done[3] == (9, "fill_disk", 3)
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt, ClusterError])
@@ -153,7 +184,7 @@ def test_a_storm_heals_at_ctrl_c_and_after_an_error(stage, monkeypatch, error):
     else:
         stage.play(KILL)
 
-    assert stage.done == [(0, "heal")] * 2
+    assert stage.done == [(0, "heal"), (2, "heal")]
     assert ("all servers agree" in stage.said[-1]) == (error is KeyboardInterrupt)
 
 
@@ -175,7 +206,9 @@ def test_a_second_storm_is_refused_until_the_first_has_ended(stage, monkeypatch)
 def test_a_storm_leaves_a_cluster_with_faults_alone(stage):
     stage.faults = [ServerFault("pause", "a")]
 
-    with pytest.raises(ClusterError, match=f"without faults: run `{HEAL}`"):
+    with pytest.raises(
+        ClusterError, match="without faults: run `nodestate local heal`"
+    ):
         stage.play(KILL)
 
     assert stage.done == stage.said == []

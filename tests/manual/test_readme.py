@@ -319,14 +319,14 @@ def test_the_tool_of_the_guide_to_faults_loses_no_write_in_a_storm(programs, tmp
     reader = Reader("docs/start/break-a-cluster.md", programs, tmp_path)
     first = reader.left.index('cd "$(mktemp -d)"')
     *commands, counting = reader.left[first:-2]
-    script = "\n".join([*commands, "wait $! && wc -l <acknowledged", counting])
+    script = "\n".join([*commands, "wc -l <acknowledged", counting])
 
     with reader.up() as up:
         reader.environment["NODESTATE_ADDR"] = up.addresses
         ran = reader.run(script, 4 * DONE_S)
 
     *_, acknowledged, lost = ran.stdout.splitlines()
-    assert "# all servers agree" in ran.stdout
+    assert re.search(r"(?s)met \d+ fault.*all servers agree", ran.stdout), ran.stdout
     assert (int(acknowledged) > 0, lost, ran.returncode) == (True, "0", 1), ran.stdout
 
 

@@ -8,12 +8,13 @@ from typing import Annotated, Final
 
 from nodestate.cli.cluster.local import ADDRESS_FLAG, found_cluster
 from nodestate.cli.flags import Flag, duration, switch
-from nodestate.cli.session import Session, command, duration_flag
+from nodestate.cli.session import EXIT_OK, CommandError, Session, command, duration_flag
 from nodestate.cli.times import days_as_hours
 from nodestate.local import breaking, faults, healing
+from nodestate.local.aimed_storm import EXIT_NOT_TESTED, CannotRunError, run_aimed_storm
 from nodestate.local.ending import ignoring_closed_output
 from nodestate.local.faults import FOLLOWER, LEADER, ServerFault
-from nodestate.local.storm import run_storm
+from nodestate.local.storm import Storm, run_storm
 from nodestate.model.text import NANOSECONDS, parse_duration_ns
 
 STORM_DEFAULT: Final = "1m"
@@ -184,30 +185,50 @@ def _wipe(session: Session, server: _Server) -> None:
     "-for 2m -seed 7",
     does="destroy",
     asks="nobody",
+    program="behind --",
+    takes="no arguments; a command to run goes behind --",
     flags=[
-        duration("for", "how long the storm lasts", STORM_DEFAULT),
+        duration("for", "how long faults are injected", STORM_DEFAULT),
         Flag(
             "seed", "<n>", "the same seed draws the same faults; else random", kind=int
         ),
         ADDRESS_FLAG,
     ],
 )
-def _storm(session: Session) -> None:
+def _storm(session: Session) -> int:
     """Inject random faults, one after another.
 
     Each fault is printed as a command. At its end or at Ctrl-C, the storm heals
-    the cluster, and waits until all servers agree. If they do not, it exits
-    with 1. It never wipes, and leaves faults of disks out while nothing writes.
+    the cluster, and compares the servers' data.
+
+    Without a command, it first kills the first server, never wipes, and spares
+    disks while nothing writes. It exits with 1 if the servers disagree.
+
+    With a command, it pauses, kills or cuts off the server that the command uses.
+    It ends with the command, and has its exit code; or 125 if the storm fails, the
+    servers disagree, or the command succeeds but met no fault.
     """
     args = session.args
     for_s = duration_flag(session, "for") / NANOSECONDS
     seed = int(session.ids.jitter() * SEEDS_DRAWN) if args.seed is None else args.seed
-    # The storm prints only its own lines, and not those of each fault and each healing.
-    with found_cluster(session, say=lambda _: None) as cluster:
-        if args.address:
-            flags = f"-address={cluster.servers[0].url}"
-            cluster.wording = cluster.wording._replace(control_flags=flags)
-        run_storm(cluster, seed, for_s, ignoring_closed_output(session.console.output))
+    say = ignoring_closed_output(session.console.output)
+    try:
+        # The storm prints only its own lines, and not those of each fault and each healing.
+        with found_cluster(session, say=lambda _: None) as cluster:
+            if args.address:
+                flags = f"-address={cluster.servers[0].url}"
+                cluster.wording = cluster.wording._replace(control_flags=flags)
+            storm = Storm(cluster, seed, for_s, say, session.setting("token", "TOKEN"))
+            if args.program:
+                return run_aimed_storm(storm, args.program, session.environment)
+            run_storm(storm)
+            return EXIT_OK
+    except CommandError as error:
+        if isinstance(error.__cause__, CannotRunError):
+            error.exit_code = error.__cause__.exit_code
+        elif args.program:
+            error.exit_code = EXIT_NOT_TESTED
+        raise
 
 
 @command("local resume", LEADER, does="write", asks="nobody", flags=[ADDRESS_FLAG])
