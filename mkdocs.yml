@@ -57,6 +57,7 @@ nav:
       - integrate/containers.md
       - integrate/simulated-nodes.md
   - Test tools:
+      - integrate/which-test.md
       - integrate/find-bugs.md
       - integrate/pytest.md
   - Jobs:

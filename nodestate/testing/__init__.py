@@ -13,16 +13,17 @@ the state of a snapshot file, and `sharing` resets shared servers for each test.
 `forks` keep a test's frozen clock and its forked children from changing a fault.
 
 The *tool* is the program under test. It reaches each server through a `proxy`, which injects the
-request faults of `faults` and `watch_faults`; a *watch* is a blocking query or an event stream.
-Server faults are in `servers`, and use signals and `switches`. `schedules` draws both kinds at
-random, and `simulated` runs everything in virtual time. `control` offers the faults over HTTP.
+request faults of `faults`, `watch_faults` and `trouble`; a *watch* is a blocking query or an event
+stream. Server faults are in `servers`, and use signals and `switches`. `schedules` draws both kinds
+at random, and `simulated` runs everything in virtual time. `control` offers the faults over HTTP.
 
 The *search* (`nodestate test`, in `search`) finds a tool's bugs without any test code. A `testbed`
 runs the tool again and again from one state: `runs` does so for a *script*, which ends by itself,
 and `daemons` for a tool that does not. Words such as `-meanwhile` are flags of that command.
 
 - A *clean run* has no fault. The clean runs are the `baseline`, which is taken as right.
-- A *trial* is one fault at one place, such as a lost answer to the second write (`trials`).
+- A *trial* is one fault at one place, such as a lost answer to the second write (`trials`,
+  `trouble_trials`). `fault_table` lists the faults, and plans their trials.
 - A *harm* is something that went wrong in a trial (`harms`, `end_states`, `waits`). It is a
   *finding* if it makes the search fail, and otherwise a warning.
 - A *stub* replaces a program such as `ssh` on the tool's `PATH`, and records its calls (`stubs`).

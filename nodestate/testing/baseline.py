@@ -11,6 +11,14 @@ from typing import Final
 
 from nodestate.testing.daemons import DaemonRun
 from nodestate.testing.end_states import EndState, Expectation, finder
+from nodestate.testing.fault_table import (
+    FAILOVER_TEST,
+    FAULTS,
+    PAUSE,
+    CleanRuns,
+    Limit,
+    Pace,
+)
 from nodestate.testing.harms import (
     Harms,
     Sentences,
@@ -25,15 +33,8 @@ from nodestate.testing.programs import CannotJudgeError
 from nodestate.testing.runs import Order, Played, Run, ScriptPlayer, Tool, observed_run
 from nodestate.testing.survivors import mistreated
 from nodestate.testing.testbed import CLEAN_S_MAX, Scene, Testbed
-from nodestate.testing.trials import (
-    FAULTS,
-    SLOW_DRAIN,
-    CleanRuns,
-    Injector,
-    Limit,
-    Pace,
-    Trial,
-)
+from nodestate.testing.trials import SLOW_DRAIN, Injector, Trial, is_write, kind_of
+from nodestate.testing.trouble_trials import FailoverTest
 from nodestate.testing.waits import Waits, waits_in
 
 HANG_S_MIN: Final = 30.0
@@ -88,6 +89,8 @@ class Baseline:
         self._confirmed: set[object] = set()
         """The keys of the harms that have already been checked against a further clean run."""
         self._waits: Waits | None = None
+        self._has_one_address = False
+        self._fails_over: set[Trial] = set()
         self.changed_files: list[str] = []
         self.idle_faults: list[str] = []
         self.write_count = 0
@@ -166,13 +169,16 @@ class Baseline:
     def trials(self, faults: Iterable[str]) -> list[Trial]:
         runs = self.clean["alone"]
         first, second = runs[:2]
+        firsts = (first.seen.firsts | second.seen.firsts).values()
         clean = CleanRuns(
             write_count=self.write_count,
             meanwhile_write_count=first.played.other_write_count,
             reads=first.seen.reads | second.seen.reads,
             drain_writes=first.seen.drain_writes,
             has_drained=any(one.maintenance.drained for one in runs),
-            has_stale_read=any(one.is_stale for one in first.seen.exchanges),
+            stale_writes=self._stale_writes(first.seen),
+            firsts=[one for one in firsts if one.aim.write <= self.write_count],
+            answered={kind_of(one) for one in first.seen.exchanges if one.has_content},
             node_writes=sorted(first.seen.node_writes.keys() - first.seen.held_writes),
             hold_writes=first.seen.hold_writes,
             has_reopened=bool(self._reopened_node_id()),
@@ -185,6 +191,15 @@ class Baseline:
             by_fault = {SLOW_DRAIN.fault: [SLOW_DRAIN]} | by_fault
         self.idle_faults = [fault for fault, some in by_fault.items() if not some]
         return [trial for some in by_fault.values() for trial in some]
+
+    def _stale_writes(self, seen: Injector) -> list[int]:
+        if self._tool.daemon:
+            return sorted(seen.stale_after_meanwhile - {0})
+        by_kind: dict[object, int] = {}
+        for number, write in enumerate(filter(is_write, seen.exchanges), 1):
+            if number in seen.stale_after:
+                by_kind.setdefault(kind_of(write), number)
+        return [*by_kind.values()]
 
     def estimate_s(self, trial: Trial) -> float:
         """Guess how long a trial takes if it finds nothing."""
@@ -389,11 +404,34 @@ class Baseline:
         )
         return FAULTS[trial.fault].limit_s(limit)
 
+    def _knows_other_server(self, trial: Trial) -> bool:
+        """Say whether the tool fails over at the trial's request; that may take a run.
+
+        A yes holds only for that request: a script may use curl beside a program that fails over.
+        A no is kept for all requests, to save runs. It can hide a bug, but never accuses a tool.
+        """
+        if not (self._has_one_address or trial in self._fails_over):
+            test = trial._replace(fault=FAILOVER_TEST)
+            seen = self._run(test, "alone", self.limit_s).seen
+            assert isinstance(seen, FailoverTest)
+            self._has_one_address = not seen.has_failed_over
+            if seen.has_failed_over:
+                self._fails_over.add(trial)
+        return trial in self._fails_over
+
     def run(self, trial: Trial | None, order: Order = "alone") -> Run:
-        testbed, tool, limit_s = self._testbed, self._tool, self.limit_s
-        if trial is not None:
-            limit_s = self._limit_of(trial)
-            trial = trial._replace(node_id=self._reopened_node_id())
+        if trial is None:
+            return self._run(None, order, self.limit_s)
+        trial = trial._replace(
+            node_id=self._reopened_node_id(),
+            is_of_daemon=self._tool.daemon,
+            timeout_s=self._tool.timeout_s,
+            fails_over=trial.fault == PAUSE and self._knows_other_server(trial),
+        )
+        return self._run(trial, order, self._limit_of(trial))
+
+    def _run(self, trial: Trial | None, order: Order, limit_s: float) -> Run:
+        testbed, tool = self._testbed, self._tool
 
         def play(seen: Injector) -> Played:
             testbed.stubs.follow(seen, self.first_drained_id)

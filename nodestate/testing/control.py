@@ -45,7 +45,7 @@ _OF_CLUSTER: Final = (
     WIPE,
 )
 _FAULTS: Final = (
-    "lose_answers", "lose_requests", "answer_with", "slow",
+    "lose_answers", "lose_requests", "answer_with", "slow", "no_leader", "half_answer",
     *(kind for kind in KINDS if kind != WIPE),
     "silence", "fall_ill", "slow_drain", "cut", "stall", "new_index", "stale",
 )  # fmt: skip

@@ -53,6 +53,8 @@ class DaemonRun:
         self._start_at_s = 0.0
         self._held: deque[Future[None]] = deque()
         self._other_write_count = 0
+        self._comes_to_rest = True
+        """False once a write of `-meanwhile` has waited in vain, so that no further one does."""
         self._recent: list[Exchange] = []
         """The tool's latest request, and the earlier ones that were still open at that time."""
         self._kinds: set[tuple[str, str]] = set()
@@ -78,7 +80,7 @@ class DaemonRun:
             seen.begin(limit_s)
             if seen.replaces_cluster:
                 self._run_on_earlier_cluster(limit_s)
-            self._until(self._is_at_rest, limit_s)
+            self._until_with_grace(self._is_at_rest, limit_s)
             if self._tool.meanwhile and seen.exchanges:
                 other = self._run_other()
             if seen.ends is End.WITH_MEANWHILE:
@@ -91,17 +93,15 @@ class DaemonRun:
             if expected and is_in_time and seen.is_clean:
                 overtime_s = now_s() - waiting_since_s
                 self._until(lambda: False, overtime_s)
-            if seen.ends is End.WHEN_CAUGHT_UP:
-                self._end_fault()
-                if seen.hit:
-                    is_in_time = self._until_done(expected, limit_s)
         finally:
             # Stop the daemon before the fault ends: the end of `stall` would wake it up.
             self._stop()
         output = "\n".join(one.output for one in self._endings[-2:] if one.output)
         is_restarted = len(self._endings) > 1
         ending = f"the command {'restarts and runs' if is_restarted else 'runs on'}"
-        if not is_in_time:
+        if seen.is_stuck:
+            ending = "the command still waits for that server"
+        elif not is_in_time:
             ending += f" for {limit_s:g} s"
         ran = Ran(0, output, now_s() - began_s)
         return Played(
@@ -134,8 +134,8 @@ class DaemonRun:
         seen = self._seen
         # Wait for a leader, so that an election does not hit `-meanwhile` too.
         self._testbed.cluster.leader()
-        if not (seen.hit and seen.blinds_daemon):
-            self._until(self._is_at_rest, HOLD_S_MAX)
+        if self._comes_to_rest and not (seen.hit and seen.blinds_daemon):
+            self._comes_to_rest = self._until(self._is_at_rest, HOLD_S_MAX)
         self._other_write_count += 1
         seen.before_meanwhile_write(self._other_write_count)
         if seen.hit and seen.kills_daemon:
@@ -170,7 +170,20 @@ class DaemonRun:
                 return False
             return not self._tool.check or self._passes_check()
 
-        return not self._seen.exchanges or self._until(has_caught_up, limit_s)
+        if self._seen.is_stuck:
+            return False
+        return not self._seen.exchanges or self._until_with_grace(
+            has_caught_up, limit_s
+        )
+
+    def _until_with_grace(
+        self, condition: Callable[[], object], limit_s: float
+    ) -> bool:
+        """Like `_until`, but go on for as long as the fault asks for more time."""
+        while not self._until(condition, limit_s):
+            if (limit_s := self._seen.grace_s()) <= 0:
+                return False
+        return True
 
     def _passes_check(self) -> bool:
         # Use another proxy, or the check's requests would count as the tool's.
@@ -191,6 +204,8 @@ class DaemonRun:
                 if self._seen.is_clean:
                     self._endings[-1].expect_success("the command")
             if self._program is None and now_s() >= self._start_at_s:
+                if self._endings:
+                    self._seen.before_restart()
                 if self._endings and self._endings[-1].exit_code != 0:
                     self._testbed.cluster.free_locks()  # in real life, their TTL would end them
                     self._forget_requests()
@@ -211,7 +226,7 @@ class DaemonRun:
         """Say whether the tool only waits or polls, and has done nothing new for a while.
 
         Repeating a request or a call is nothing new. A tool is not at rest before its first
-        request, if its latest request was lost or got a 5xx, or while it awaits the answer to
+        request, if its latest request was lost, torn or got a 5xx, or while it awaits the answer to
         anything but a watch. Without an open watch, it must also have sent a request since
         `_forget_requests`.
         """
@@ -260,5 +275,6 @@ class DaemonRun:
 def _is_answered_below_500(exchange: Exchange) -> bool:
     return (
         bool(exchange.status)
+        and not exchange.is_torn
         and int(exchange.status) < HTTPStatus.INTERNAL_SERVER_ERROR
     )

@@ -19,12 +19,14 @@ from nodestate.local.processes import release_ports, take_free_ports
 from nodestate.testing.forks import UnsharedLoop
 from nodestate.testing.own_node import OwnNode
 from nodestate.testing.proxy import (
+    AimedFault,
     Exchange,
     Proxy,
     ProxyFault,
     RequestFault,
     plain_answer,
 )
+from nodestate.testing.trouble import NO_LEADER_ANSWER, HalfAnswer, needs_leader
 from nodestate.testing.watch_faults import Cut, NewIndex, Stale, Stall
 
 EXCHANGES_KEPT_MAX: Final = 40
@@ -80,6 +82,8 @@ class HttpFaults:
         self.run = run
         self._proxies = proxies
         self.request_faults: list[ProxyFault] = []
+        for proxy in proxies:
+            proxy.faults = self.request_faults
         self.before_request: Callable[[Exchange], Awaitable[None]] | None = None
         self.exchanges: deque[Exchange] = deque(maxlen=EXCHANGES_KEPT_MAX)
         self.own_node: OwnNode | None = None
@@ -127,6 +131,16 @@ class HttpFaults:
         check_seconds(seconds)
         return self._breaking(which, delay_s=seconds)
 
+    def no_leader(self, **which: Unpack[Which]) -> AbstractContextManager[RequestFault]:
+        """Refuse requests at once with 503, except those that a server answers without a leader."""
+        return self._breaking(
+            which, answer=NO_LEADER_ANSWER, is_forwarded=False, fits=needs_leader
+        )
+
+    def half_answer(self, **which: Unpack[Which]) -> AbstractContextManager[HalfAnswer]:
+        """Close connections in the middle of an answer's body, or of an event stream's next event."""
+        return self._aimed(HalfAnswer, which)
+
     def cut(self) -> AbstractContextManager[ProxyFault]:
         """Close all open connections, and close each new connection at once."""
         return self._breaking_watches(Cut())
@@ -161,19 +175,26 @@ class HttpFaults:
         with self._breaking_watches(fault):
             yield fault
             fault.is_due = not fault.ended.is_set()
-            self.run(self._strike(fault))
+            self.run(self.strike(fault))
             with suppress(TimeoutError):
                 self.run(asyncio.wait_for(fault.ended.wait(), seconds))  # noqa: TID251  its task does nothing else
         if required and fault.is_due:
             self._expect_hit(fault, fault.name)
 
+    def _breaking(
+        self, which: Which, **effect: Any
+    ) -> AbstractContextManager[RequestFault]:
+        return self._aimed(RequestFault, which, **effect)
+
     @fault_block
-    def _breaking(self, which: Which, **effect: Any) -> Iterator[RequestFault]:
+    def _aimed[F: AimedFault](
+        self, kind: type[F], which: Which, **effect: Any
+    ) -> Iterator[F]:
         __tracebackhide__ = True
         _check_which(which)
         options: dict[str, Any] = {**which}
         is_required = options.pop("required", True)
-        fault = RequestFault(**options, **effect)
+        fault = kind(**options, **effect)
         with self._in_force(fault):
             yield fault
         if is_required:
@@ -183,7 +204,7 @@ class HttpFaults:
     def _breaking_watches(self, fault: ProxyFault) -> Iterator[ProxyFault]:
         __tracebackhide__ = True
         with self._in_force(fault):
-            self.run(self._strike(fault))
+            self.run(self.strike(fault))
             yield fault
 
     @contextmanager
@@ -197,12 +218,11 @@ class HttpFaults:
         finally:
             self.run(self.end_request_fault(fault))
 
-    async def _strike(self, fault: ProxyFault) -> None:
+    async def strike(self, fault: ProxyFault) -> None:
         """Let the fault act on every open connection."""
         if not self._proxies:
             raise ValueError(f"{fault.name}: not with the setting http or TLS")
         for proxy in self._proxies:
-            proxy.faults = self.request_faults
             for passage in proxy.passages.values():
                 fault.strike(passage)
 

@@ -195,7 +195,8 @@ def _missing_output(run: Run, clean: Sequence[Run]) -> Sentences:
     if not trial.read or ran.exit_code != 0 or ran.printed is None:
         return {}
     place = trial.write, trial.path
-    is_repeated = run.seen.reads[place] > min(x.seen.reads[place] for x in clean)
+    good_count = run.seen.reads[place] - run.seen.failed_read_count
+    is_repeated = good_count >= min(x.seen.reads[place] for x in clean)
     if is_repeated or any(one.seen.write_count for one in clean):
         return {}
     missing = steady_lines(clean) - _lines_of(run)

@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Final, NamedTuple
 
@@ -95,14 +95,18 @@ class Program:
         with suppress(OSError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
-    def finish(self, limit_s: float = 0) -> Ran:
+    def finish(
+        self, limit_s: float = 0, grace_s: Callable[[], float] = lambda: 0
+    ) -> Ran:
         """Wait up to `limit_s` for the program to exit, then kill every process of its session.
 
-        The result's `exit_code` is `None` if the program was still running by then.
+        The wait goes on for as long as `grace_s` asks for more time. The result's `exit_code` is
+        `None` if the program was still running by then.
         """
         try:
             with self._killer:
-                self.has_ended(limit_s)
+                while not self.has_ended(limit_s) and (limit_s := grace_s()) > 0:
+                    pass
                 exit_code = self._process.returncode
                 self.crash()
                 sessions.kill_session(self._process.pid)

@@ -1,8 +1,8 @@
 """An HTTP proxy that passes bytes on unchanged, except for requests that a fault hits.
 
 The proxy parses just enough of HTTP/1.1 to find where each request ends. In answers it parses only
-the status, so blocking queries and endless streams work as they do without a proxy. The exception
-is the fault `new_index`, which rewrites answers.
+the status, so blocking queries and endless streams work as they do without a proxy. The exceptions
+are the faults `new_index` and `half_answer`.
 """
 
 import asyncio
@@ -31,8 +31,10 @@ ANSWER_S_MAX: Final = 10.0
 """How long a fault that is ending waits for the answers to the writes that it delayed."""
 PROBE_S: Final = 0.1
 BACKLOG_MAX: Final = 1024
+HEAD_END: Final = b"\r\n\r\n"
+EVENTS: Final = b'"Events"'
+"""What a line of an event stream contains, unless it is a heartbeat."""
 
-_HEAD_END: Final = b"\r\n\r\n"
 _REQUEST_LINE: Final = re.compile(rb"\s*(\S+) ([^\s?]+)(\S*) HTTP/1\.[01]\r\n")
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] (?!100)(\d{3})")
 _LENGTH: Final = re.compile(rb"(?im)^content-length:[ \t]*(\d+)")
@@ -68,7 +70,14 @@ class ProxyFault:
         """Act on a new connection."""
 
     def on_request(self, passage: Passage) -> None:
-        """Act on a connection's new request, before the server gets it."""
+        """Act on a connection's new request or health check, before the server gets it."""
+
+    def on_leave(self, passage: Passage) -> None:
+        """Note that a connection's client has stopped sending."""
+
+    def tear(self, exchange: Exchange, piece: bytes) -> bytes | None:  # noqa: ARG002  a hook
+        """Return the start of this piece of an answer, if the connection is to end behind it."""
+        return None
 
     def on_answer(self, exchange: Exchange, piece: bytes) -> None:
         """Note a piece of an answer that was sent to the client."""
@@ -78,13 +87,35 @@ class ProxyFault:
 
 
 @dataclass(eq=False, kw_only=True)
-class RequestFault(ProxyFault):
-    """A fault that delays or drops the requests that match, or replaces their answers."""
+class AimedFault(ProxyFault):
+    """The base class of the faults that hit only some requests; `Which` explains the fields."""
 
     method: str | None = None
     path: str = "*"
     skip: int = 0
     times: int | None = None
+    fits: Callable[[Exchange], bool] = field(default=lambda _: True, repr=False)
+    """Says whether the fault can hit a request at all."""
+
+    def takes(self, exchange: Exchange) -> bool:
+        """Say whether the fault hits this request, and count the request."""
+        if self.method is not None and self.method.upper() != exchange.method:
+            return False
+        if not fnmatchcase(exchange.path, self.path) or len(self.hits) == self.times:
+            return False
+        if not self.fits(exchange):
+            return False
+        if self.skip:
+            self.skip -= 1
+            return False
+        self.hits.append(f"{exchange.method} {exchange.path}")
+        return True
+
+
+@dataclass(eq=False, kw_only=True)
+class RequestFault(AimedFault):
+    """A fault that delays or drops the requests that match, or replaces their answers."""
+
     delay_s: float = 0.0
     is_forwarded: bool = True
     answer: bytes | None = None
@@ -98,18 +129,6 @@ class RequestFault(ProxyFault):
     answer."""
     writes: list[asyncio.Event] = field(default_factory=list, repr=False)
     """One event for each write that was hit, set once the proxy has finished with it."""
-
-    def takes(self, exchange: Exchange) -> bool:
-        """Say whether the fault hits this request, and count the request."""
-        if self.method is not None and self.method.upper() != exchange.method:
-            return False
-        if not fnmatchcase(exchange.path, self.path) or len(self.hits) == self.times:
-            return False
-        if self.skip:
-            self.skip -= 1
-            return False
-        self.hits.append(f"{exchange.method} {exchange.path}")
-        return True
 
     @override
     async def end(self) -> None:
@@ -137,6 +156,12 @@ class Exchange:
     path: str
     query: str
     status: str = ""
+    has_content: bool = False
+    """Whether the answer has begun; for an event stream, whether an event has come."""
+    is_torn: bool = False
+    """Whether a fault has ended the connection in the middle of the answer."""
+    detour: tuple[str, int] | None = None
+    """If set, the request goes to this host and port, in place of the proxy's server."""
     key_salt: str = ""
     """If set, the request's `Idempotency-Key` is replaced by a hash of this salt and the key."""
     is_connected: Callable[[], bool] = field(default=lambda: False, repr=False)
@@ -144,8 +169,7 @@ class Exchange:
     change_head: Callable[[bytes, bytes], bytes] | None = field(
         default=None, repr=False
     )
-    """A hook that takes the request's head and body, and returns the head to send to the server. It
-    is called only if a `RequestFault` hits the request."""
+    """A hook that takes the request's head and body, and returns the head to send to the server."""
     on_piece: Callable[[bytes], None] | None = field(default=None, repr=False)
     """A hook that is called with each piece of the answer."""
 
@@ -157,6 +181,7 @@ class Exchange:
         self.is_stream = is_read and self.path.endswith("/v1/event/stream")
         self.is_watch = self.is_stream or (is_read and is_blocking)
         self.is_stale = is_read and asked.get("stale", "0") not in {"0", "false"}
+        self.skips_leader = self.is_stale or asked.get("consistent") in {"0", "false"}
         self.subject = f"{self.method} {self.path} {sorted(asked.items())}"
 
     @property
@@ -172,13 +197,17 @@ class Exchange:
     def note_answer(self, piece: bytes) -> None:
         if not self.status and (line := _STATUS_LINE.match(piece)):
             self.status = line[1].decode()
+        self.has_content = self.has_content or not self.is_stream or EVENTS in piece
         if self.on_piece is not None:
             self.on_piece(piece)
 
+    @property
+    def outcome(self) -> str:
+        return f"half of {self.status}" if self.is_torn else self.status or "no answer"
+
     def text(self) -> str:
-        answer = self.status or "no answer"
         query = _TOKEN_IN_QUERY.sub(r"\1<token>", self.query)
-        return f"{self.method} {self.path}{query} to {self.server}: {answer}"
+        return f"{self.method} {self.path}{query} to {self.server}: {self.outcome}"
 
 
 ChooseFault = Callable[[Exchange], Awaitable[RequestFault | None]]
@@ -197,7 +226,7 @@ def plain_answer(status: int, body: str, headers: dict[str, str]) -> bytes:
     lines += [f"{name}: {value}" for name, value in fields.items()]
     if not all(line.isprintable() for line in lines):
         raise ValueError("headers: one has a line end or another control character")
-    return "\r\n".join(lines).encode() + _HEAD_END + content
+    return "\r\n".join(lines).encode() + HEAD_END + content
 
 
 async def close_listener(listener: asyncio.AbstractServer) -> None:
@@ -319,6 +348,8 @@ class Passage:
             with suppress(OSError):
                 while self.is_stalled and await self._reader.read(PIECE_BYTES):
                     pass
+            for fault in self._proxy.faults:
+                fault.on_leave(self)
             # The client may have closed only its own direction, and still be reading.
             if self._server is not None and self._answers is not None:
                 with suppress(OSError):
@@ -334,38 +365,54 @@ class Passage:
 
     def send(self, piece: bytes) -> None:
         """Send a piece of an answer to the client, unless the connection is stalled or closing."""
-        if not (self.is_stalled or self.client.is_closing()):
-            self.exchange.note_answer(piece)
-            self.client.write(piece)
-            for fault in self._proxy.faults:
-                fault.on_answer(self.exchange, piece)
+        if self.is_stalled or self.client.is_closing():
+            return
+        for fault in self._proxy.faults:
+            if (start := fault.tear(self.exchange, piece)) is not None:
+                self.exchange.is_torn = True
+                piece = start
+                break
+        self.exchange.note_answer(piece)
+        self.client.write(piece)
+        if self.exchange.is_torn:
+            self.client.close()
+            return
+        for fault in self._proxy.faults:
+            fault.on_answer(self.exchange, piece)
 
     async def _pass_request(self) -> bool:
         """Handle one request, and say whether another can follow."""
-        head = await self._reader.readuntil(_HEAD_END)
+        head = await self._reader.readuntil(HEAD_END)
+        if self.exchange.detour is not None:
+            self._hang_up_on_server()
         line = _REQUEST_LINE.match(head)
+        exchange = self.exchange = Exchange(self._proxy.name, "", "", "")
+        fault = None
         # The client's own health checks bypass the request faults. Their timing varies, so they
         # would shift the count of requests.
         if line is not None and PROBE_HEADER.encode() not in head:
             method, path, query = (part.decode("latin-1") for part in line.groups())
-            self.exchange = Exchange(self._proxy.name, method, path, query)
-            self.exchange.is_connected = self._is_connected
-            fault = await self._proxy.choose(self.exchange)
-            for one in self._proxy.faults:
-                one.on_request(self)
-            if self._proxy.shifts_indexes and not _UPGRADE.search(head):
+            exchange = self.exchange = Exchange(self._proxy.name, method, path, query)
+            exchange.is_connected = self._is_connected
+            fault = await self._proxy.choose(exchange)
+            is_shifted = self._proxy.shifts_indexes and not _UPGRADE.search(head)
+            if is_shifted or exchange.change_head or exchange.detour:
                 # Only a request that is held whole can be rewritten.
                 fault = fault or RequestFault()
-            if salt := self.exchange.key_salt.encode():
+            if salt := exchange.key_salt.encode():
                 head = _KEY.sub(lambda key: _salted(key[1], salt), head)
-            if fault:
-                done = asyncio.Event()
-                if method not in {"GET", "HEAD"}:
-                    fault.writes.append(done)
-                try:
-                    return await self._break_request(head, fault)
-                finally:
-                    done.set()
+        for one in self._proxy.faults:
+            one.on_request(self)
+        if self.is_stalled:
+            return False
+        if fault:
+            done = asyncio.Event()
+            if exchange.method not in {"GET", "HEAD"}:
+                fault.writes.append(done)
+            try:
+                return await self._break_request(head, fault)
+            finally:
+                done.set()
         if self._server is None:
             answers, self._server = await asyncio.open_connection(*self._proxy.back)
             self._answers = asyncio.create_task(self._pass_answers(answers, False))
@@ -386,7 +433,7 @@ class Passage:
         # answer to this request.
         self._hang_up_on_server()
         if _EXPECT.search(head):
-            self.client.write(b"HTTP/1.1 100 Continue" + _HEAD_END)
+            self.client.write(b"HTTP/1.1 100 Continue" + HEAD_END)
         head, body = _EXPECT.sub(b"", head), bytearray()
         async with aclosing(self._body(head)) as pieces:
             async for piece in pieces:
@@ -400,7 +447,8 @@ class Passage:
                 async with asyncio.timeout(fault.delay_s):
                     await fault.ended.wait()
         if fault.is_forwarded:
-            answers, self._server = await asyncio.open_connection(*self._proxy.back)
+            back = self.exchange.detour or self._proxy.back
+            answers, self._server = await asyncio.open_connection(*back)
             is_shifted = self._proxy.shifts_indexes
             self._server.write(real_request(head, body) if is_shifted else head + body)
             first = await answers.readline()
@@ -410,7 +458,7 @@ class Passage:
                 # The fault may have ended while the server waited.
                 is_shifted = is_shifted and self._proxy.shifts_indexes
                 if is_shifted or fault.before_head:
-                    first += await answers.readuntil(_HEAD_END)
+                    first += await answers.readuntil(HEAD_END)
                 if fault.before_head is not None:
                     await fault.before_head(first)
                 self.send(shifted_head(first, head) if is_shifted else first)
@@ -419,7 +467,7 @@ class Passage:
                 return True
         answer = fault.answer or b""
         if head.startswith(b"HEAD "):
-            answer = b"".join(answer.partition(_HEAD_END)[:2])
+            answer = b"".join(answer.partition(HEAD_END)[:2])
         self.send(answer)
         return False
 

@@ -8,18 +8,20 @@ from contextlib import ExitStack
 from typing import Final, Literal, NamedTuple
 
 from nodestate.testing.end_states import EndState
+from nodestate.testing.fault_table import injector_for
 from nodestate.testing.programs import Program, Ran, now_s
 from nodestate.testing.purges import BusyPurge
 from nodestate.testing.stubs import Call, as_records
 from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Scene, Testbed
-from nodestate.testing.trials import Injector, Trial, injector_for
+from nodestate.testing.trials import Injector, Trial
 
-HOLD_S_MAX: Final = 10.0
+HOLD_S_MAX: Final = 8.0
 """The maximum time for which a write is held back while the other command runs.
 
 The two commands are the tool under test and the command in `-meanwhile`.
 
-There must be a limit: `-meanwhile` may itself wait for a lock that the delayed tool holds.
+There must be a limit: `-meanwhile` may itself wait for a lock that the delayed tool holds. It is
+below the 10 s after which nodestate's own client gives a write up.
 """
 EARLIER_S_MAX: Final = 30.0
 """How long the tool may work on the earlier cluster, under the fault `new_cluster`."""
@@ -260,13 +262,14 @@ class ScriptPlayer:
                 seen.run_meanwhile = run_other
                 limit_s += self._hold_s
             program.set_result(testbed.start_tool(tool.command))
-            ran = program.result().finish(limit_s)
+            ran = program.result().finish(limit_s, seen.grace_s)
             other = others[0].finish(CLEAN_S_MAX) if others else None
         ending = ran.ending
         is_restarted = tool.again and ran.exit_code not in (0, None)
         call_count = 0
         if is_restarted:
             call_count = len(testbed.stubs.calls)
+            seen.before_restart()
             testbed.cluster.free_locks()  # in real life, their TTL would end them
             ran = testbed.start_tool(tool.command).finish(limit_s)
             ending += f", then run again: {ran.ending}"

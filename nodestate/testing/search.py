@@ -21,12 +21,13 @@ from nodestate.testing.baseline import (
     where_it_hangs,
 )
 from nodestate.testing.end_states import Expectation
+from nodestate.testing.fault_table import PAUSE
 from nodestate.testing.harms import Harms, early_reboots, steady_lines
 from nodestate.testing.programs import PRINTED_BYTES_MAX, CannotJudgeError, Ran
 from nodestate.testing.runs import Run, Tool
 from nodestate.testing.stubs import SLEEP
 from nodestate.testing.testbed import PLAIN, Scene, Testbed
-from nodestate.testing.trials import FAULTS, SLOW_DRAIN, SLOW_DRAIN_S, Trial
+from nodestate.testing.trials import SLOW_DRAIN, SLOW_DRAIN_S, Trial
 
 DIFFERENCES_TOLD_MAX: Final = 3
 _ONLY_A_HOLD: Final = (
@@ -57,13 +58,19 @@ class Result(NamedTuple):
     The set is empty for a mere hang or failed check, since two of those may have nothing in common.
     """
     scene: Scene = PLAIN
+    ends_fault: bool = False
+    """Whether a problem in this run is the last word on its fault, with no second run.
+
+    That holds if the run can only warn, since such a fault often makes a tool hang until the time
+    limit. It also holds after a hang under `pause`, which takes over a minute and is no chance.
+    """
 
 
 class Search:
     """Searches one tool for bugs: plans the trials, plays them, and gives each a verdict.
 
     Call `learn` first, then `play` for each of the `trials`. `named` has the faults that count
-    although they have `must_be_named`. With `counts_inferred`, an inferred harm is a finding too.
+    although their runs have `must_be_named`. With `counts_inferred`, an inferred harm is a finding too.
     """
 
     def __init__(
@@ -101,10 +108,7 @@ class Search:
         self._unjudged: set[str] = set()
         """Descriptions of what could not be judged in particular runs, for `gaps`."""
         self.ended_faults: set[str] = set()
-        """The faults whose remaining trials are skipped.
-
-        The user has not named these faults, so they can only warn, and each has warned once.
-        """
+        """The faults whose remaining trials are skipped; see `Result.ends_fault`."""
 
     @property
     def expected(self) -> Expectation:
@@ -222,9 +226,7 @@ class Search:
         result = self._judge(trial, baseline)
         if result.verdict not in ("finding", "warning"):
             return result
-        if self._is_unasked(trial.fault):
-            # Play this fault no more: it can only warn, and often makes a tool hang until the time
-            # limit.
+        if result.ends_fault:
             self.ended_faults.add(trial.fault)
             return result
         is_finding = result.verdict == "finding"
@@ -237,9 +239,6 @@ class Search:
         if is_finding and result.harms and (second.scene, second.harms) == found:
             self._confirmed.add(found)
         return result
-
-    def _is_unasked(self, fault: str) -> bool:
-        return FAULTS[fault].must_be_named and fault not in self._named
 
     def doubts(self) -> Iterator[str]:
         """Yield what looks wrong in the runs without faults, which the search takes as right."""
@@ -300,7 +299,9 @@ class Search:
         if self._has_other_failed:
             yield "the state after runs in which -meanwhile exited with an error"
         yield from sorted(self._unjudged)
-        for fault in sorted(self.ended_faults):
+        if PAUSE in self.ended_faults:
+            yield f"{PAUSE} after the first hang: other requests may lack a time limit too"
+        for fault in sorted(self.ended_faults - {PAUSE}):
             yield f"{fault} after its first warning: -faults {fault} plays all its runs"
         if self._baseline.idle_faults:
             yield f"faults that had nothing to hit: {', '.join(self._baseline.idle_faults)}"
@@ -371,7 +372,7 @@ class Search:
         found = harms.at_the_end
         if found and run.seen.runs_meanwhile and baseline.is_lost_closing(run):
             text += f". {_ONLY_A_HOLD}"
-        is_wrong = played.is_hung or bool(found)
+        is_wrong = played.is_hung or run.seen.is_stuck or bool(found)
         if not is_wrong and run.checked and run.checked.exit_code != 0:
             said = _last_line(run.checked)
             sentences.append(f"the check fails ({run.checked.ending}){said}")
@@ -385,9 +386,10 @@ class Search:
             return result
         is_observed = is_wrong or bool(purges or harms.on_the_way)
         counts = is_observed or self._counts_inferred
-        is_finding = counts and not self._is_unasked(trial.fault)
+        is_unasked = run.seen.must_be_named and trial.fault not in self._named
         return result._replace(
-            verdict="finding" if is_finding else "warning",
+            verdict="finding" if counts and not is_unasked else "warning",
+            ends_fault=is_unasked or run.seen.is_stuck,
             text=text,
             harms=frozenset(sentences if has_harms else ()),
         )
@@ -430,6 +432,6 @@ def _what_happened(trial: Trial, run: Run) -> str:
     if other and other.exit_code != 0:
         text += f" (-meanwhile: {other.ending})"
     why = "without that read" if trial.read else f"after only {seen.write_count} writes"
-    if FAULTS[trial.fault].must_be_named:
+    if seen.must_be_named or trial.fault == "stale":
         why = seen.miss or "with nothing to hit"
     return text if seen.hit else f"{text}, {why}"

@@ -1,4 +1,6 @@
-"""Defines the faults of `nodestate test`: each has a row in `FAULTS`, and an `Injector` class.
+"""The trials of `nodestate test`, and the `Injector`s that record a run and inject its fault.
+
+`trouble_trials` has the injectors of the servers' trouble, and `fault_table` lists all faults.
 
 A trial is one fault at one place: it names the fault, and the number of the tool's write to hit. A
 tool that waits makes a different number of reads in each run, so a read is named by its path and
@@ -23,31 +25,28 @@ from nodestate.testing.cluster import Cluster
 from nodestate.testing.objections import Objections
 from nodestate.testing.programs import now_s
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
-from nodestate.testing.servers import READY_S_MAX
 from nodestate.testing.states import CONSISTENT
+from nodestate.testing.trouble import NO_LEADER_ANSWER
 from nodestate.wire.problems import OUTCOME_UNKNOWN
 
 REQUESTS_KEPT_MAX: Final = 1000
 SLOW_DRAIN_S: Final = 5.0
 HURRY_AFTER_S: Final = 1.0
 """How long the fault `fail_read` keeps drains slow after the tool has shown that it waits."""
-STALL_S: Final = 90.0
-"""The default time limit under the fault `stall`. It is long, because a daemon notices a silent
-watch only once the watch's `wait` has passed."""
 WATCH_S: Final = 30.0
 """A guess of how long a daemon waits on a silent watch whose request has no `wait`."""
 LATE_S: Final = 3.0
 LATEST_REQUESTS_MAX: Final = 20
 """How many of a tool's latest requests are kept, to show what a hanging tool repeats."""
-ELECTION_S: Final = 2.0
-NEW_CLUSTER_S: Final = 5.0
-RETRY_S: Final = 0.5
 
 _ONLY_ASKS: Final = re.compile(
     r"/v1/(jobs/parse|validate/job|search(/fuzzy)?|job/.*/plan|nodes/preview|node-rule/.*/test)"
 )
 """Paths that take a PUT or a POST, but change nothing."""
 _IDS: Final = re.compile(r"\b(\d{10}-)?[0-9a-f]{8}(-[0-9a-f]{4,12})*\b")
+_NAMES: Final = re.compile(
+    r"^(/v1/(?:node/pool|node-rule|node|job|namespace|service|acl/policy)/)[^/]+|^(/v1/var/).+"
+)
 _NODE_ID: Final = re.compile(
     r"(?:^/v1/node/(?!pool/|join-token)|[?&]node_id=)([\w.-]+)"
 )
@@ -69,8 +68,8 @@ ReadPlace = tuple[int, str]
 class Trial(NamedTuple):
     """One planned run: a fault's name, and the number of the tool's write to hit, counted from 1.
 
-    If `read` is 1 or 2, the fault hits a read instead: the first or second read of `path` after
-    `write` writes.
+    If `read` is above 0, the fault hits a read instead: the read of `path` with that number, after
+    `write` writes. The fields after `path` follow from the tool, so they are not part of `name`.
     """
 
     fault: str
@@ -78,8 +77,12 @@ class Trial(NamedTuple):
     read: int = 0
     path: str = ""
     node_id: str = ""
-    """The node that the fault `closed` makes ineligible. It follows from the clean runs, so it is
-    not part of the trial's `name`."""
+    """The node that the fault `closed` makes ineligible."""
+    is_of_daemon: bool = False
+    timeout_s: float | None = None
+    """The flag `-timeout`, if it was given."""
+    fails_over: bool = False
+    """For the fault `pause`: whether the tool tries another server when that request fails."""
 
     @property
     def name(self) -> str:
@@ -90,9 +93,37 @@ class Trial(NamedTuple):
 SLOW_DRAIN: Final = Trial("slow_drain", 1)
 
 
+class RequestKind(NamedTuple):
+    """What requests have in common if the same code of a tool is likely to send them."""
+
+    method: str
+    route: str
+    """The path, with `*` in place of ids and names."""
+    is_watch: bool
+    is_stale: bool
+
+
+def kind_of(exchange: Exchange) -> RequestKind:
+    route = _NAMES.sub(r"\1\2*", _IDS.sub("*", exchange.path))
+    return RequestKind(exchange.method, route, exchange.is_watch, exchange.is_stale)
+
+
+class First(NamedTuple):
+    """The first request of a kind, and a trial without a fault that aims at it."""
+
+    exchange: Exchange
+    aim: Trial
+
+
 def is_write(exchange: Exchange) -> bool:
     is_read = exchange.method in ("GET", "HEAD")
     return not (is_read or _ONLY_ASKS.fullmatch(exchange.path))
+
+
+def is_stale_read(exchange: Exchange) -> bool:
+    """Say whether a server that lags would answer the request, with old data."""
+    is_of_agent = exchange.path.startswith(("/v1/agent/", "/v1/client/"))
+    return exchange.is_stale and not (exchange.is_stream or is_of_agent)
 
 
 def _is_blocking_query(exchange: Exchange) -> bool:
@@ -114,9 +145,6 @@ class End(Enum):
 
     WITH_RUN = auto()
     WITH_MEANWHILE = auto()
-    WHEN_CAUGHT_UP = auto()
-    """The fault ends once the daemon has reached the expected state. The daemon must then reach
-    that state again."""
 
 
 class Injector:
@@ -140,6 +168,12 @@ class Injector:
     lag_s: ClassVar[float] = 0.0
     """How much longer than usual a daemon must be quiet to count as at rest, because the fault
     delays the answers that tell it of changes."""
+    must_be_named = False
+    """Whether a bad run only warns, unless the user names the fault or gives `-strict`.
+
+    A correct tool may seem wrong in such a run. One that is meant to open every node that it has
+    worked on does so under `closed` too.
+    """
 
     def __init__(self, cluster: Cluster, trial: Trial | None, text: str = "") -> None:
         self.is_clean = trial is None
@@ -148,6 +182,15 @@ class Injector:
         self.objections = Objections()
         self.write_count = 0
         self.reads: Counter[ReadPlace] = Counter()
+        self.firsts: dict[tuple[RequestKind, bool], First] = {}
+        """By kind, and by whether it is a read after a drain: such a read may be part of a wait."""
+        self.stale_after: set[int] = set()
+        """The numbers of the tool's writes that a stale read followed."""
+        self.stale_after_meanwhile: set[int] = set()
+        """Likewise for the writes of `-meanwhile`, in a daemon's run."""
+        self._meanwhile_count = 0
+        self.failed_read_count = 1
+        """How many reads at the trial's place the fault has spoilt, if it has hit one."""
         self.drain_writes: set[int] = set()
         """The numbers of the writes that went to a node's drain."""
         self.node_writes: dict[int, str] = {}
@@ -188,7 +231,7 @@ class Injector:
         latest = [*self._latest]
         if not latest:
             return "it has sent no request"
-        texts = [f"{x.method} {x.path} ({x.status or 'no answer'})" for x in latest]
+        texts = [f"{x.method} {x.path} ({x.outcome})" for x in latest]
         # Consider the last two requests: the very last may be unanswered, or a lock's renewal.
         repeated = max(reversed(texts[-2:]), key=texts.count)
         if texts.count(repeated) > 2:
@@ -235,15 +278,35 @@ class Injector:
         """Say whether the fault has yet to hit a request, so that a daemon's run must go on."""
         return False
 
+    @property
+    def is_stuck(self) -> bool:
+        """Say whether the tool has waited for a paused server for too long."""
+        return False
+
+    def grace_s(self) -> float:
+        """Return how much longer to wait for the tool, even if its time limit has passed."""
+        return 0
+
     def begin(self, limit_s: float) -> None:
         """Act before the tool starts; `limit_s` is the run's time limit."""
 
+    def before_restart(self) -> None:
+        """Act before a tool that has exited is started again."""
+
     def before_meanwhile_write(self, number: int) -> None:
         """Act in a daemon's run, while a write of `-meanwhile` is held back."""
+        self._meanwhile_count = number
+        if any(is_stale_read(one) and one.is_open for one in self._latest):
+            self.stale_after_meanwhile.add(number)
 
     def end(self) -> None:
         """End the fault before the run's end, at the moment that `ends` names."""
         self.undo.close()
+
+    def _at_latest(self, exchange: Exchange) -> str:
+        """Return the value of `hit` for a fault that hits the tool's latest request."""
+        request = f"{exchange.method} {exchange.path}"
+        return f"request {self.request_count}, {request}, {self._text}"
 
     def _note_node_write(self, node_id: str, exchange: Exchange) -> None:
         self.node_writes[self.write_count] = node_id
@@ -278,12 +341,24 @@ class Injector:
                 self.purges = [*kept[:REQUESTS_KEPT_MAX], exchange]
             if node := _NODE_ID.search(exchange.path + exchange.query):
                 self._note_node_write(node[1], exchange)
+            self._note_kind(exchange, Trial("", self.write_count))
             await self._before_write(exchange)
         else:
             place = self.write_count, _IDS.sub("*", exchange.path)
             if place in self.reads or len(self.reads) < REQUESTS_KEPT_MAX:
                 self.reads[place] += 1
+            if is_stale_read(exchange):
+                self.stale_after.add(self.write_count)
+                self.stale_after_meanwhile.add(self._meanwhile_count)
+            if count := self.reads[place]:
+                self._note_kind(exchange, Trial("", place[0], count, place[1]))
             await self._before_read(exchange, place)
+
+    def _note_kind(self, exchange: Exchange, aim: Trial) -> None:
+        follows_drain = bool(aim.read) and aim.write in self.drain_writes
+        if len(self.firsts) < REQUESTS_KEPT_MAX:
+            key = kind_of(exchange), follows_drain
+            self.firsts.setdefault(key, First(exchange, aim))
 
     async def _before_write(self, exchange: Exchange) -> None:
         """Act on a write of the tool, which is counted already."""
@@ -306,8 +381,7 @@ class _AtRequest(Injector):
             await self._hit(exchange)
 
     async def _hit(self, exchange: Exchange) -> None:
-        request = f"{exchange.method} {exchange.path}"
-        self.hit = f"request {self.request_count}, {request}, {self._text}"
+        self.hit = self._at_latest(exchange)
         await self._strike()
 
     async def _strike(self) -> None:
@@ -332,33 +406,42 @@ class _AtRequest(Injector):
         self._cluster.request_faults.append(fault)
 
 
-class _LostAnswer(_AtRequest):
+class LostAnswer(_AtRequest):
+    """Lets the server apply a write, and closes the connection without an answer."""
+
     @override
     async def _strike(self) -> None:
         self._break_request(is_applied=True)
 
 
-class _LostRequest(_AtRequest):
+class LostRequest(_AtRequest):
+    """Closes the connection of a write that the server never sees."""
+
     @override
     async def _strike(self) -> None:
         self._break_request(is_applied=False)
 
 
-class _NoLeader(_AtRequest):
+class Refusal(_AtRequest):
+    """Answers a write with 503, in the server's place."""
+
     @override
     async def _strike(self) -> None:
-        answer = plain_answer(503, "No cluster leader", {"X-Nodestate-Outcome": "none"})
-        self._break_request(is_applied=False, answer=answer)
+        self._break_request(is_applied=False, answer=NO_LEADER_ANSWER)
 
 
-class _UnknownOutcome(_AtRequest):
+class UnknownOutcome(_AtRequest):
+    """Lets the server apply a write, and answers 504."""
+
     @override
     async def _strike(self) -> None:
         answer = plain_answer(504, OUTCOME_UNKNOWN, {"X-Nodestate-Outcome": "unknown"})
         self._break_request(is_applied=True, answer=answer)
 
 
-class _KilledLeader(_AtRequest):
+class KilledLeader(_AtRequest):
+    """Kills the leader once it has applied a write."""
+
     meanwhile_server = "follower"
 
     @override
@@ -372,13 +455,17 @@ class _KilledLeader(_AtRequest):
         await servers.end(fault)
 
 
-class _Crash(_AtRequest):
+class Crash(_AtRequest):
+    """Kills the tool once the server has applied its write."""
+
     @override
     async def _strike(self) -> None:
         self._break_request(is_applied=True, before_answer=self.crash_tool)
 
 
-class _HeldForMeanwhile(_AtRequest):
+class HeldForMeanwhile(_AtRequest):
+    """Holds a write back while `-meanwhile` runs."""
+
     runs_meanwhile = True
 
     @override
@@ -387,7 +474,9 @@ class _HeldForMeanwhile(_AtRequest):
         await self.run_meanwhile()
 
 
-class _SlowDrain(Injector):
+class SlowDrain(Injector):
+    """Makes every drain of the run slow."""
+
     @override
     def begin(self, limit_s: float) -> None:
         self.hit = self._text.format(SLOW_DRAIN_S)
@@ -395,7 +484,7 @@ class _SlowDrain(Injector):
         self.undo.callback(self._cluster.delay_stops, 0)
 
 
-class _FailedRead(_NoLeader):
+class FailedRead(Refusal):
     """Answers one read with 503, while drains are slow.
 
     Slow drains expose a tool that takes the error for "no work is left", but cost seconds in each
@@ -438,8 +527,10 @@ class _FailedRead(_NoLeader):
         self._cluster.delay_stops(seconds)
 
 
-class _Purge(_AtRequest):
+class Purge(_AtRequest):
     """Purges the node of the trial's write: before that write, or before the trial's read."""
+
+    must_be_named = True
 
     @override
     async def _before_write(self, exchange: Exchange) -> None:
@@ -473,7 +564,11 @@ class _Purge(_AtRequest):
             self.purged = node.name
 
 
-class _Closed(Injector):
+class Closed(Injector):
+    """Makes a node ineligible before the tool starts."""
+
+    must_be_named = True
+
     @override
     def begin(self, limit_s: float) -> None:
         if not self.trial.node_id:
@@ -487,7 +582,9 @@ class _Closed(Injector):
             self.hit = self._text.format(node.name)
 
 
-class _NewCluster(Injector):
+class NewCluster(Injector):
+    """Only asks for an earlier cluster; the code that plays the run provides it."""
+
     replaces_cluster = True
 
     @override
@@ -495,13 +592,14 @@ class _NewCluster(Injector):
         self.hit = self._text
 
 
-class _Late(Injector):
+class Late(Injector):
     """Holds back each answer that tells a blocking query of a change.
 
     A query that is sent again waits only for the rest of the delay. Otherwise a correct tool with
     a short time limit would never get an answer.
     """
 
+    must_be_named = True
     lag_s = 2 * LATE_S  # a change may come while the one before it is held back
 
     @override
@@ -539,7 +637,9 @@ class _AtMeanwhileWrite(Injector):
         """Do to the cluster what the fault does, if anything."""
 
 
-class _Cut(_AtMeanwhileWrite):
+class Cut(_AtMeanwhileWrite):
+    """Closes a daemon's connections, and refuses new ones."""
+
     ends = End.WITH_MEANWHILE
     blinds_daemon = True
 
@@ -548,7 +648,9 @@ class _Cut(_AtMeanwhileWrite):
         self.undo.enter_context(self._cluster.cut())
 
 
-class _Stall(_AtMeanwhileWrite):
+class Stall(_AtMeanwhileWrite):
+    """Silences a daemon's open watches."""
+
     blinds_daemon = True
 
     @override
@@ -556,7 +658,7 @@ class _Stall(_AtMeanwhileWrite):
         self.undo.enter_context(self._cluster.stall())
 
 
-class _NewIndex(_AtMeanwhileWrite):
+class NewIndex(_AtMeanwhileWrite):
     """Raises the indexes from the run's start, so that they can fall when the fault hits."""
 
     @override
@@ -568,285 +670,9 @@ class _NewIndex(_AtMeanwhileWrite):
         self.undo.close()
 
 
-class _Down(_AtMeanwhileWrite):
+class Down(_AtMeanwhileWrite):
+    """Only asks for the daemon's death; `DaemonRun` owns the process."""
+
     ends = End.WITH_MEANWHILE
     blinds_daemon = True
     kills_daemon = True
-
-
-class _Stale(Injector):
-    """Records answers to stale reads, and serves an old one again once the daemon has caught up."""
-
-    ends = End.WHEN_CAUGHT_UP
-
-    @override
-    def begin(self, limit_s: float) -> None:
-        self.undo.enter_context(self._cluster.stale(seconds=limit_s))
-
-    @override
-    def end(self) -> None:
-        with suppress(AssertionError):  # no stale read has come
-            super().end()
-            self.hit = self._text
-
-
-# Which trials a fault has
-
-
-class CleanRuns(NamedTuple):
-    """What the tool did in the runs without faults, from which each fault's trials are planned."""
-
-    write_count: int
-    meanwhile_write_count: int
-    reads: Counter[ReadPlace]
-    drain_writes: set[int]
-    has_drained: bool
-    has_stale_read: bool
-    node_writes: list[int]
-    hold_writes: set[int]
-    has_reopened: bool
-    has_blocking_query: bool
-
-
-def _each_write(fault: str, clean: CleanRuns) -> list[Trial]:
-    return [Trial(fault, number + 1) for number in range(clean.write_count)]
-
-
-def _each_meanwhile_write(fault: str, clean: CleanRuns) -> list[Trial]:
-    return [Trial(fault, number + 1) for number in range(clean.meanwhile_write_count)]
-
-
-def _once(fault: str, _: CleanRuns) -> list[Trial]:
-    return [Trial(fault, 1)]
-
-
-def _once_if_drained(fault: str, clean: CleanRuns) -> list[Trial]:
-    return [Trial(fault, 1)] if clean.has_drained else []
-
-
-def _once_if_stale(fault: str, clean: CleanRuns) -> list[Trial]:
-    return [Trial(fault, 1)] if clean.has_stale_read else []
-
-
-def _once_if_reopened(fault: str, clean: CleanRuns) -> list[Trial]:
-    return [Trial(fault, 1)] if clean.has_reopened else []
-
-
-def _once_if_blocking(fault: str, clean: CleanRuns) -> list[Trial]:
-    return [Trial(fault, 1)] if clean.has_blocking_query else []
-
-
-def _node_writes_and_waits(fault: str, clean: CleanRuns) -> list[Trial]:
-    """Return a trial for each write to a node, and for the reads that may begin a wait for a node.
-
-    Those reads are the first one after the first write to a node, and the first one after the first
-    drain. In choosing them, a write that places a hold is skipped, because the servers would then
-    refuse the purge.
-    """
-    writes = [one for one in clean.node_writes if one <= clean.write_count]
-    trials = [Trial(fault, write) for write in writes]
-    unheld = [write for write in writes if write not in clean.hold_writes]
-    drains = [write for write in unheld if write in clean.drain_writes]
-    for write in sorted({*unheld[:1], *drains[:1]}):
-        paths = [path for after, path in clean.reads if after == write]
-        if paths:
-            trials.append(Trial(fault, write, 1, paths[0]))
-    return trials
-
-
-def _first_two_reads(fault: str, clean: CleanRuns) -> list[Trial]:
-    """Return trials that hit the first read of each path after each write, and some second reads.
-
-    The second read gets a trial if the clean runs read the path several times there, or if the
-    write before it went to a drain. Reads that come after more writes than `clean.write_count` get
-    no trial.
-    """
-    trials = []
-    for (write, path), count in clean.reads.items():
-        if write > clean.write_count:
-            continue
-        trials.append(Trial(fault, write, 1, path))
-        # A slow drain makes a tool read again, even if one read was enough in the clean runs.
-        if count > 1 or write in clean.drain_writes:
-            trials.append(Trial(fault, write, 2, path))
-    return trials
-
-
-# The table
-
-
-class Limit(NamedTuple):
-    """The figures from which the time limit of a run with a fault is computed."""
-
-    usual_s: float
-    timeout_s: float | None
-    """The flag `-timeout`, if it was given."""
-    drained_count: int
-    blocking_count: int
-
-
-def _limit_with_slow_drains(limit: Limit) -> float:
-    return limit.usual_s + SLOW_DRAIN_S * limit.drained_count
-
-
-class Pace(NamedTuple):
-    """The figures from which to estimate how much time a fault adds to a daemon's run."""
-
-    limit_s: float
-    watch_s: float
-    meanwhile_write_count: int
-
-
-class Needs(NamedTuple):
-    """The flags of `nodestate test` that a fault needs, and those that rule it out."""
-
-    text: str = ""
-    """The words that complete the error message `The fault "…" needs …`."""
-    flags: tuple[str, ...] = ()
-    without: tuple[str, ...] = ()
-    one_of: tuple[str, ...] = ()
-
-    def are_met(self, given: set[str]) -> bool:
-        has_one = not (self.one_of and given.isdisjoint(self.one_of))
-        return (
-            has_one and given.issuperset(self.flags) and given.isdisjoint(self.without)
-        )
-
-
-_DAEMON: Final = Needs("-daemon and -meanwhile", ("daemon", "meanwhile"))
-
-
-class Fault(NamedTuple):
-    """One row of `FAULTS`: how a fault is injected, which trials it has, and how long they take."""
-
-    text: str
-    """The report's description of a run that the fault hit; the injector fills in any `{}`."""
-    injector: type[Injector]
-    trials: Callable[[str, CleanRuns], list[Trial]] = _each_write
-    limit_s: Callable[[Limit], float] = lambda limit: limit.usual_s
-    delay_s: Callable[[int], float] = lambda _: RETRY_S
-    """Guesses, from the number of drained nodes, how much longer the fault makes a run."""
-    daemon_delay_s: Callable[[Pace], float] = lambda _: 0
-    """Guesses how much time the fault adds to a daemon's run, on top of `delay_s`."""
-    needs: Needs = Needs()
-    hits_writes: bool = True
-    """Whether a trial of this fault may name only a write, as `lose_answers@2` does."""
-    hits_reads: bool = False
-    """Whether a trial of this fault may name a read, as `fail_read@0.1:/v1/nodes` does."""
-    must_be_named: bool = False
-    """Whether the fault only warns, unless the user names it or gives `-strict`.
-
-    Such a fault changes what a tool should do, so a correct tool may seem wrong under it. One that
-    is meant to open every node that it has worked on does so under `closed` too.
-    """
-
-
-FAULTS: Final = {
-    "lose_answers": Fault("answer lost", _LostAnswer),
-    "lose_requests": Fault("request lost", _LostRequest),
-    "503": Fault("answered 503", _NoLeader),
-    "504": Fault("applied but answered 504", _UnknownOutcome),
-    "kill": Fault(
-        "leader killed before its answer",
-        _KilledLeader,
-        # On a busy machine, the killed server takes long to come back.
-        limit_s=lambda limit: limit.usual_s + READY_S_MAX,
-        delay_s=lambda _: ELECTION_S,
-    ),
-    "slow_drain": Fault(
-        "each drain took {:g} s",
-        _SlowDrain,
-        _once_if_drained,
-        limit_s=_limit_with_slow_drains,
-        delay_s=lambda drained_count: SLOW_DRAIN_S * drained_count,
-    ),
-    "fail_read": Fault(
-        "answered 503",
-        _FailedRead,
-        _first_two_reads,
-        limit_s=_limit_with_slow_drains,
-        delay_s=lambda drained_count: SLOW_DRAIN_S * drained_count / 3,
-        hits_writes=False,
-        hits_reads=True,
-    ),
-    "crash": Fault(
-        "the command killed before its answer",
-        _Crash,
-        needs=Needs("-again", ("again",)),
-    ),
-    "meanwhile": Fault(
-        "held back while -meanwhile ran",
-        _HeldForMeanwhile,
-        needs=Needs("-meanwhile without -daemon", ("meanwhile",), without=("daemon",)),
-    ),
-    "cut": Fault(
-        "connections cut from write {} of -meanwhile to its end",
-        _Cut,
-        _each_meanwhile_write,
-        needs=_DAEMON,
-    ),
-    "stall": Fault(
-        "open watches fell silent before write {} of -meanwhile",
-        _Stall,
-        _each_meanwhile_write,
-        limit_s=lambda limit: limit.timeout_s or STALL_S,
-        daemon_delay_s=lambda pace: min(pace.watch_s, pace.limit_s),
-        needs=_DAEMON,
-    ),
-    "new_index": Fault(
-        "indexes began anew before write {} of -meanwhile",
-        _NewIndex,
-        _each_meanwhile_write,
-        needs=_DAEMON,
-    ),
-    "down": Fault(
-        "the command was dead from write {} of -meanwhile to its end",
-        _Down,
-        _each_meanwhile_write,
-        needs=Needs("-daemon, -meanwhile and -again", ("daemon", "meanwhile", "again")),
-    ),
-    "new_cluster": Fault(
-        "the command was stopped, and started again against a new cluster",
-        _NewCluster,
-        _once,
-        delay_s=lambda _: NEW_CLUSTER_S,
-        needs=Needs("-daemon or -again", one_of=("daemon", "again")),
-    ),
-    "stale": Fault(
-        "a stale read got its first answer again", _Stale, _once_if_stale, needs=_DAEMON
-    ),
-    "late": Fault(
-        "blocking queries learnt of each change {:g} s late",
-        _Late,
-        _once_if_blocking,
-        limit_s=lambda limit: limit.usual_s + _Late.lag_s * (limit.blocking_count + 1),
-        delay_s=lambda drained_count: _Late.lag_s * max(1, drained_count),
-        daemon_delay_s=lambda pace: _Late.lag_s * pace.meanwhile_write_count,
-        must_be_named=True,
-    ),
-    "closed": Fault(
-        "somebody had closed node {} before the run",
-        _Closed,
-        _once_if_reopened,
-        # Only time shows that the node stays closed.
-        daemon_delay_s=lambda pace: pace.limit_s,
-        must_be_named=True,
-    ),
-    "purge": Fault(
-        "node {} purged just before",
-        _Purge,
-        _node_writes_and_waits,
-        hits_reads=True,
-        must_be_named=True,
-    ),
-}
-"""All faults by name, in the order in which they are tried. Among the faults of a write, those that
-find the most bugs come first."""
-
-
-def injector_for(cluster: Cluster, trial: Trial | None) -> Injector:
-    """Return the injector of one run; without a trial, it only records the requests."""
-    if trial is None:
-        return Injector(cluster, None)
-    fault = FAULTS[trial.fault]
-    return fault.injector(cluster, trial, fault.text)

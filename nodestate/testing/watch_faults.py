@@ -36,8 +36,11 @@ class Stall(ProxyFault):
     @override
     def strike(self, passage: Passage) -> None:
         if passage.exchange.is_open_watch:
-            passage.is_stalled = True
-            self._clients.append(passage.client)
+            self.silence(passage)
+
+    def silence(self, passage: Passage) -> None:
+        passage.is_stalled = True
+        self._clients.append(passage.client)
 
     @override
     async def end(self) -> None:

@@ -169,7 +169,7 @@ def test_the_commands_of_the_readme_work(programs, tmp_path):
         (finding,) = re.findall(r"```text\n… (.*)", text_of("README.md"))
         report = reader.play("nodestate test", code=1)
         assert finding in report
-        assert "of 2 writes; the command exited with an error in 1 run\n" in report
+        assert "of 2 writes; the command exited with an error in 1 run; " in report
 
         reader.play("cat > machines.csv")
         reader.play("nodestate node register")

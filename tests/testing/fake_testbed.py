@@ -7,6 +7,7 @@ import asyncio
 from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
+from nodestate.testing.fault_table import FAULTS
 from nodestate.testing.power_commands import machine_ended_by
 from nodestate.testing.programs import Ran
 from nodestate.testing.proxy import Exchange
@@ -20,6 +21,8 @@ from nodestate.testing.trials import Trial
 SECOND_REFUSED = Trial("503", 2)
 NODES = ("n1", "n2", "n3")
 WRITE_FAULTS = ("lose_answers", "lose_requests", "503", "504", "kill")
+TROUBLE = ("no_leader", "half_answer", "pause", "stale")
+"""The faults that need real proxies and real time."""
 
 
 class _KilledError(Exception):
@@ -48,7 +51,7 @@ class _Program:
     def crash(self):
         self._is_killed = True
 
-    def finish(self, limit_s=0):
+    def finish(self, limit_s=0, grace_s=None):
         self._bed.limits_s.append(limit_s)
         self.has_ended()
         return self._ran
@@ -117,6 +120,16 @@ class Bed:
     def play(self, trial=SECOND_REFUSED):
         self.search.learn()
         return self.search.play(trial)
+
+    def stand_in(self, monkeypatch):
+        """Let `nodestate test` use this testbed, and only the faults that it can imitate."""
+        for name in TROUBLE:
+            monkeypatch.setitem(
+                FAULTS, name, FAULTS[name]._replace(trials=lambda *_: [])
+            )
+        monkeypatch.setattr(
+            "nodestate.testing.testbed.running_testbed", lambda *_: nullcontext(self)
+        )
 
     # What the search uses
 

@@ -3,11 +3,9 @@
 import asyncio
 import gzip
 import json
-from contextlib import nullcontext
 
 import pytest
 
-from nodestate.testing import testbed
 from nodestate.testing.objections import Objections
 from nodestate.testing.proxy import Exchange, plain_answer
 from nodestate.testing.trials import REQUESTS_KEPT_MAX
@@ -39,7 +37,7 @@ def search(monkeypatch, tmp_path):
         bed = Bed(None)
         bed.named["tool"] = lambda _: asyncio.run(send()) or code
         monkeypatch.chdir(tmp_path)
-        monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+        bed.stand_in(monkeypatch)
         return run_command(["test", "-strict", "-json", "-runs", "1", "--", "tool"])
 
     return run

@@ -41,9 +41,9 @@ job "web" {
 RUN_WEB = f"{NODESTATE} job run -wait ../web.hcl"
 UPDATE_WEB = f"{NODESTATE} job run -wait -var version=2 ../web.hcl"
 OF_DRAINS = {*WRITE_FAULTS, "slow_drain", "fail_read", "crash", "meanwhile", "late"}
-OF_DRAINS |= {"new_cluster"}
-ALL_FAULTS = "all,purge,closed,late"
-"""The last three only warn unless they are named."""
+OF_DRAINS |= {"new_cluster", "no_leader", "half_answer", "pause"}
+ALL_FAULTS = "all,purge,closed,late,pause"
+"""The last four only warn unless they are named."""
 
 
 def shell(*commands):
@@ -184,7 +184,7 @@ def test_nodestates_drain_roll_and_job_commands_pass_each_fault_without_giving_u
 @pytest.mark.parametrize("report", ["controller"], indirect=True)
 def test_the_controller_of_the_manual_passes_each_fault(report):
     faults = {*WRITE_FAULTS, "fail_read", "crash", "cut", "stall", "new_index", "down"}
-    faults |= {"purge", "late", "new_cluster"}
+    faults |= {"purge", "late", "new_cluster", "no_leader", "half_answer", "pause"}
 
     assert runs(report, "finding") == []
     assert {one["Fault"] for one in runs(report, "passed")} == faults

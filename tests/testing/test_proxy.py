@@ -134,3 +134,66 @@ def test_a_proxy_that_stops_while_clients_connect_leaks_nothing():
 def assert_ended(client):
     with suppress(ConnectionResetError):
         assert client.recv(1) == b""
+
+
+@pytest.mark.parametrize("size", [2, 1000, 1 << 20])
+async def test_half_answer_ends_the_connection_in_the_body_of_the_chosen_answer(
+    proxy, session, size
+):
+    body = b"x" * size
+    with proxy.half_answer(skip=1, times=1) as fault:
+        async with session.put("/passed", data=body) as answer:
+            assert await answer.read() == body
+        async with session.put("/torn", data=body) as answer:
+            assert answer.status == 200
+            with pytest.raises(aiohttp.ClientPayloadError):
+                await answer.read()
+
+    assert fault.hits == ["PUT /torn"]
+
+
+async def test_half_answer_tears_the_next_event_of_an_open_stream_but_no_heartbeat():
+    lines = asyncio.Queue()
+
+    async def stream(request):
+        answer = web.StreamResponse()
+        await answer.prepare(request)
+        while True:
+            await answer.write(await lines.get())
+
+    async with RawTestServer(stream) as server:
+        with FaultProxy(f"127.0.0.1:{server.port}") as proxy:
+            port = int(proxy.url.rpartition(":")[2])
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(b"GET /v1/event/stream HTTP/1.1\r\nHost: x\r\n\r\n")
+            await reader.readuntil(b"\r\n\r\n")
+            with proxy.half_answer():
+                lines.put_nowait(b"{}\n")
+                await reader.readuntil(b"{}\n\r\n")
+                lines.put_nowait(b'{"Index":7,"Events":[]}\n')
+                rest = await reader.read()
+            writer.close()
+
+    assert rest == b'18\r\n{"Index":7,'
+
+
+@pytest.mark.parametrize(
+    ("request_line", "status"),
+    [
+        ("PUT /v1/jobs?stale", 503),
+        ("GET /v1/nodes", 503),
+        ("GET /v1/nodes?stale=false", 503),
+        ("GET /v1/status/leader", 503),
+        ("GET /v1/agent/health", 503),
+        ("GET /v1/nodes?stale", 200),
+        ("GET /v1/nodes?consistent=false", 200),
+        ("GET /v1/status/peers", 200),
+        ("GET /v1/agent/self", 200),
+    ],
+)
+async def test_no_leader_refuses_only_what_needs_a_leader(
+    proxy, session, request_line, status
+):
+    with proxy.no_leader(required=False):
+        async with session.request(*request_line.split()) as answer:
+            assert answer.status == status

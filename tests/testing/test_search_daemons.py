@@ -12,6 +12,7 @@ import pytest
 from nodestate.errors import NodestateError
 from nodestate.testing.programs import CannotJudgeError, Ran
 from nodestate.testing.proxy import Exchange
+from nodestate.testing.runs import HOLD_S_MAX
 from nodestate.testing.trials import Trial
 from tests.testing.fake_testbed import Bed
 
@@ -264,20 +265,45 @@ def test_a_restarted_daemon_that_misses_writes_from_its_downtime_is_a_finding(ma
     assert make_bed(looks_first).play(Trial("down", 2)).verdict == "passed"
 
 
-@pytest.mark.parametrize(("query", "more"), [("", []), ("?stale", ["stale@1"])])
-def test_each_watch_fault_is_tried_at_each_write_of_the_meanwhile_command(
-    make_bed, query, more
-):
-    def daemon(bed):
-        bed.ask(query=query)
-        yield from watches(bed)
-
-    search = make_bed(daemon).search
+def test_each_watch_fault_is_tried_at_each_write_of_the_meanwhile_command(make_bed):
+    search = make_bed(watches).search
     search.learn()
 
     faults = ["cut", "stall", "new_index", "down"]
     each = [f"{x}@{n}" for x in faults for n in (1, 2)]
-    assert [one.name for one in search.trials([*faults, "stale"])] == each + more
+    assert [one.name for one in search.trials([*faults, "stale"])] == each
+
+
+@pytest.mark.parametrize(
+    ("is_repeated", "names"), [(True, ["stale@1", "stale@2"]), (False, [])]
+)
+def test_a_follower_lags_only_behind_the_writes_that_a_stale_read_follows(
+    make_bed, is_repeated, names
+):
+    def daemon(bed):
+        bed.ask(query="?stale")
+        while True:
+            bed.ask(query="?stale" if is_repeated else "")
+            yield from bed.pause(0.2)
+
+    search = make_bed(daemon).search
+    search.learn()
+
+    assert [one.name for one in search.trials(["stale"])] == names
+
+
+def test_meanwhile_waits_only_once_for_a_daemon_that_never_rests(make_bed):
+    def daemon(bed):
+        while True:
+            bed.ask(status="503")
+            yield
+
+    bed = make_bed(daemon)
+    bed.search.learn()
+
+    first_s, second_s = bed.written_s
+    assert first_s > TIMEOUT_S + HOLD_S_MAX
+    assert second_s < first_s + 1
 
 
 def test_a_daemons_lock_renewals_do_not_count_as_writes(make_bed):

@@ -3,11 +3,9 @@ faults; no server runs.
 """
 
 import json
-from contextlib import nullcontext
 
 import pytest
 
-from nodestate.testing import testbed
 from nodestate.testing.testbed import Maintenance
 from nodestate.testing.trials import Trial
 from tests.cli.conftest import run_command
@@ -40,7 +38,7 @@ def closes_two(reaction):
 @pytest.fixture
 def bed(monkeypatch):
     bed = Bed(None)
-    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+    bed.stand_in(monkeypatch)
     return bed
 
 

@@ -3,11 +3,9 @@ without real servers.
 """
 
 import json
-from contextlib import nullcontext
 
 import pytest
 
-from nodestate.testing import testbed
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.purges import BusyPurge
 from nodestate.testing.trials import Injector
@@ -33,7 +31,7 @@ def retires(code_after_error=0):
 @pytest.fixture
 def bed(monkeypatch):
     bed = Bed(None)
-    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+    bed.stand_in(monkeypatch)
     return bed
 
 

@@ -5,13 +5,11 @@ import os
 import shlex
 import subprocess
 import threading
-from contextlib import nullcontext
 from xml.etree import ElementTree
 
 import pytest
 
 from nodestate.cli.cluster.fault_report import NO_WRITE
-from nodestate.testing import testbed
 from tests.cli.conftest import run_command
 from tests.testing.fake_testbed import Bed
 
@@ -52,7 +50,7 @@ def bed(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     bed = Bed(None)
     bed.named |= PROGRAMS
-    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+    bed.stand_in(monkeypatch)
     return bed
 
 
@@ -93,12 +91,13 @@ def test_an_inferred_harm_is_a_warning_that_has_its_details_and_is_counted(searc
         'but the output lacks the line "web1"',
         "  output: first",
         "  output: last",
+        "  usual mend: repeat a failed read, or exit with an error, as with curl's -f",
         "  replay: nodestate test -replay fail_read@0.1:/v1/nodes -strict -- prints",
         "",
         NO_WRITE,
         "",
         "0 findings in 1 run of 0 writes; the command exited with an error in 0 runs; "
-        "1 warning",
+        "2 warnings",
     ]
 
 

@@ -4,11 +4,9 @@ or process runs.
 
 import json
 import shlex
-from contextlib import nullcontext
 
 import pytest
 
-from nodestate.testing import testbed
 from tests.cli.conftest import run_command
 from tests.testing.fake_testbed import Bed
 
@@ -22,7 +20,7 @@ def bed(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     bed = Bed(None)
     bed.named["true"] = lambda *_, **__: 0
-    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+    bed.stand_in(monkeypatch)
     return bed
 
 

@@ -5,7 +5,6 @@ starts no process.
 import json
 import os
 import re
-from contextlib import nullcontext
 from xml.etree import ElementTree
 
 import pytest
@@ -223,6 +222,7 @@ FOUND = (
 )
 FAILED = "request 2, PUT /v1/var/a, answered 503: exit 3"
 REPLAY = "nodestate test -replay 503@{} -nodes 1 -- careless 'a b'"
+MEND = "check each write's answer, and repeat a write only with an Idempotency-Key"
 LEFT = "variable a has N 1 in place of 0"
 IGNORED = "variable e has N 2 in place of 1"
 
@@ -231,7 +231,7 @@ IGNORED = "variable e has N 2 in place of 1"
 def report(monkeypatch):
     bed = Bed(None)
     bed.named["careless"] = careless
-    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+    bed.stand_in(monkeypatch)
     return lambda *flags, **options: run_command(
         ["test", *flags, "-nodes=1", "--", "careless", "a b"], **options
     )
@@ -245,6 +245,7 @@ def test_the_report_has_findings_with_their_replay_and_what_was_left_or_ignored(
         FOUND,
         "  output: first",
         "  output: last",
+        f"  usual mend: {MEND}",
         f"  replay: {REPLAY.format(1)}",
         "",
         "Left behind by runs in which the command exited with an error:",
@@ -253,7 +254,7 @@ def test_the_report_has_findings_with_their_replay_and_what_was_left_or_ignored(
         "Ignored, since runs without faults differ in it:",
         f"  {IGNORED}",
         "",
-        "1 finding in 2 runs of 2 writes; the command exited with an error in 1 run",
+        "1 finding in 2 runs of 2 writes; the command exited with an error in 1 run; 0 warnings",
     ]
     estimate, *progress = ran.err.splitlines()
     assert re.fullmatch(r"2 runs with faults, in about [1-9]\d* s", estimate)
@@ -332,8 +333,8 @@ def test_a_junit_file_that_is_a_pipe_gets_one_document(
 def test_the_report_as_json_and_as_junit_has_every_run(report, tmp_path):
     ran = report("-faults=503", "-json", f"-junit={tmp_path / 'out.xml'}")
 
-    runs = [(1, "finding", FOUND, 0, []), (2, "failed", FAILED, 3, [LEFT])]
-    keys = "Write", "Verdict", "Text", "ExitCode", "LeftBehind"
+    runs = [(1, "finding", FOUND, 0, [], MEND), (2, "failed", FAILED, 3, [LEFT], "")]
+    keys = "Write", "Verdict", "Text", "ExitCode", "LeftBehind", "Mend"
     assert json.loads(ran.out) == {
         "Findings": 1,
         "Warnings": 0,

@@ -24,6 +24,7 @@ from nodestate.cli.terminal import counted
 from nodestate.errors import system_reason
 from nodestate.formats.texts import is_pipe
 from nodestate.model.encoding import encode_json
+lazy from nodestate.testing.fault_table import FAULTS
 lazy from nodestate.testing.search import Result, Search
 
 OUTPUT_LINES_MAX: Final = 5
@@ -83,12 +84,11 @@ def write_report(
             report["Notes"] = notes
         say(as_json(encode_json(report)))
     else:
-        warnings = verdicts["warning"]
+        warnings = verdicts["warning"] + len(notes)
         summary = (
             f"\n{counted(verdicts['finding'], 'finding')} in {counted(len(results), 'run')} of "
             f"{counted(search.write_count, 'write')}; the command exited with an error in "
-            f"{counted(verdicts['failed'], 'run')}"
-            f"{'; ' + counted(warnings, 'warning') if warnings else ''}"
+            f"{counted(verdicts['failed'], 'run')}; {counted(warnings, 'warning')}"
             f"{f'; -runs left {untried} untried' if untried else ''}"
         )
         lines = [*_lines(session, search, results), *(f"\n{one}" for one in notes)]
@@ -149,9 +149,16 @@ def _details(session: Session, result: Result) -> str:
     if not session.args.replay:
         lines, output = [], output[-OUTPUT_LINES_MAX:]
     lines += [f"output: {one}" for one in output]
+    if mend := _mend(result):
+        lines.append(f"usual mend: {mend}")
     lines.append(f"replay: {_replay_line(session, result)}")
     # A replay command may span several lines. Only its first line may be indented.
     return "\n".join(f"  {one}" for one in lines)
+
+
+def _mend(result: Result) -> str:
+    is_wrong = result.verdict in ("finding", "warning", "unrepeated")
+    return FAULTS[result.trial.fault].mend if is_wrong else ""
 
 
 def _replay_line(session: Session, result: Result) -> str:
@@ -177,6 +184,7 @@ def _as_json(session: Session, result: Result) -> dict[str, object]:
         "ExitCode": result.ran.exit_code,
         "Output": result.ran.output,
         "LeftBehind": result.left_behind,
+        "Mend": _mend(result),
         "Replay": _replay_line(session, result),
     }
 

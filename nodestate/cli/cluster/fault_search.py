@@ -32,9 +32,10 @@ from nodestate.cli.terminal import bar, counted
 from nodestate.clock import SystemClock
 lazy from nodestate.acl.policies import parse_policy
 lazy from nodestate.testing import control, fixed_port, runs, search, testbed
+lazy from nodestate.testing.fault_table import FAULTS
 lazy from nodestate.testing.search import Result, Search
 lazy from nodestate.testing.stubs import ON_NODE_STUBS
-lazy from nodestate.testing.trials import FAULTS, Trial
+lazy from nodestate.testing.trials import Trial
 
 NODES_DEFAULT: Final = 3
 RUNS_DEFAULT: Final = 200
@@ -54,7 +55,7 @@ _OF_SEARCH: Final = (
     "meanwhile",
     "daemon",
 )
-_TRIAL: Final = re.compile(r"(\w+)@(0|[1-9][0-9]{0,8})(?:\.([12]):(/\S*))?")
+_TRIAL: Final = re.compile(r"(\w+)@(0|[1-9][0-9]{0,8})(?:\.([1-9][0-9]{0,8}):(/\S*))?")
 _NO_END: Final = (
     "The first run has not ended yet; {}. The command may be slow, or hang there. "
     "Only if it is not meant to end, add -daemon"
