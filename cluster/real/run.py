@@ -240,7 +240,7 @@ async def _bring_variables_back(stage: RealStage, player: Player) -> None:
     await player.perform_alone(Step(at_ms=0, fault="replace", parameters=emptied))
 
     async def restore() -> None:
-        path = SNAPSHOT_PATH
+        path = f"{SNAPSHOT_PATH}?keep_work=false"
         if await stage.request(name, "PUT", path, saved, within_s=WHOLE_S) is None:
             raise ClusterError(f"{name} restores no snapshot")
 

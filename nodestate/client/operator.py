@@ -290,6 +290,7 @@ class Operator(Part):
         keyring: Path | bytes | None = None,
         same_cluster: bool | None = None,
         all_keys: bool | None = None,
+        keep_work: bool = True,
         idempotency_key: str = "",
     ) -> int:
         """Replace the cluster's state with a snapshot; return the restore's index.
@@ -300,6 +301,8 @@ class Operator(Part):
         `ResponseError` with status 412 refuses another cluster's snapshot if `same_cluster` is
         true, and a snapshot with variables that could not be decrypted if `all_keys` is true. By
         default, either is refused only if the cluster would lose something; `False` accepts that.
+        A restore that would leave a `migrate` disk behind, or repeat batch work, is refused likewise,
+        unless `keep_work` is false.
 
         The snapshot's file is read twice, first for its digest. Raises `OSError` if it is a pipe
         or cannot be read, and `TextError` if the keyring's file cannot be read or is no keyring.
@@ -311,6 +314,8 @@ class Operator(Part):
         for name, demand in ("same_cluster", same_cluster), ("all_keys", all_keys):
             if demand is not None:
                 parameters[name] = "true" if demand else "false"
+        if not keep_work:
+            parameters["keep_work"] = "false"
         if keys is not None:
             parameters["keyring_bytes"] = str(len(keys))
         with path.open("rb") as file:

@@ -55,7 +55,7 @@ def is_copied(source: Node, target: Node, *, has_acls: bool) -> bool:
 
 def awaited_tasks(state: State, allocation: Allocation) -> list[str]:
     """Return the names of the allocation's tasks if it may still copy a disk, or else none."""
-    if allocation.is_terminal or _has_run(allocation):
+    if allocation.is_terminal or has_run(allocation):
         return []
     group = _migrating_group(state.job_of(allocation), allocation)
     return [one.name for one in group.tasks] if group else []
@@ -68,14 +68,14 @@ def disk_holders(state: State, allocation: Allocation) -> list[Allocation]:
     """
     previous = state.allocations.get(allocation.previous_allocation)
     line = list(_back_to_holder(state, previous))
-    if not (line and _has_run(line[-1])):
+    if not (line and has_run(line[-1])):
         return []
     return [one for one in line if one.node_key == line[-1].node_key]
 
 
 def holder_of(state: State, heir: Allocation) -> Allocation | None:
     """Return the allocation whose disk the replacement of `heir` gets, if one has run."""
-    return next(filter(_has_run, _back_to_holder(state, heir)), None)
+    return next(filter(has_run, _back_to_holder(state, heir)), None)
 
 
 def _back_to_holder(state: State, one: Allocation | None) -> Iterator[Allocation]:
@@ -84,7 +84,7 @@ def _back_to_holder(state: State, one: Allocation | None) -> Iterator[Allocation
         if one is None:
             return
         yield one
-        if _has_run(one):
+        if has_run(one):
             return
         one = state.allocations.get(one.previous_allocation)
 
@@ -116,7 +116,7 @@ def disks_on(state: State, key: NodeKey) -> list[Disk]:
         return []
     heirs = Heirs(state)
     found = ((one, heirs.of(one)) for one in state.allocations_on(key))
-    return [Disk(one, heir) for one, heir in found if heir and _has_run(one)]
+    return [Disk(one, heir) for one, heir in found if heir and has_run(one)]
 
 
 def disks_left_on(state: State, key: NodeKey, *, has_acls: bool) -> list[Disk]:
@@ -129,7 +129,7 @@ def disks_left_on(state: State, key: NodeKey, *, has_acls: bool) -> list[Disk]:
         return []
     left = []
     for holder in state.allocations_on(key):
-        if not (holder.next_allocation and _has_run(holder) and holder.is_terminal):
+        if not (holder.next_allocation and has_run(holder) and holder.is_terminal):
             continue
         heir = _first_to_run_after(state, holder)
         target = state.node(heir.node_key) if heir else None
@@ -150,7 +150,7 @@ def disks_left_on(state: State, key: NodeKey, *, has_acls: bool) -> list[Disk]:
 def _first_to_run_after(state: State, one: Allocation) -> Allocation | None:
     for _ in range(len(state.allocations)):
         successor = state.allocations.get(one.next_allocation)
-        if successor is None or _has_run(successor):
+        if successor is None or has_run(successor):
             return successor
         one = successor
     return None
@@ -177,7 +177,7 @@ class Heirs:
             # A live allocation with a successor has returned from a disconnect, or starts first.
             if not (last.is_terminal and last.next_allocation):
                 self._found[last.id] = last if _wants_disk(state, last) else None
-            elif successor is None or _has_run(successor) or successor.id in line:
+            elif successor is None or has_run(successor) or successor.id in line:
                 self._found[last.id] = None
             else:
                 last = successor
@@ -193,7 +193,7 @@ def _wants_disk(state: State, heir: Allocation) -> bool:
         return False
     if job.type.runs_on_every_node:
         return False
-    if not heir.is_terminal and not _has_run(heir):
+    if not heir.is_terminal and not has_run(heir):
         return bool(awaited_tasks(state, heir))
     group = _migrating_group(job, heir)
     if group is None:
@@ -242,7 +242,7 @@ def _migrating_group(job: Job | None, allocation: Allocation) -> TaskGroup | Non
     return group if group and group.ephemeral_disk.migrate else None
 
 
-def _has_run(allocation: Allocation) -> bool:
+def has_run(allocation: Allocation) -> bool:
     """Say whether a task has started on the allocation's disk.
 
     A poststop task does not count: some agents run it even if the disk has not arrived.

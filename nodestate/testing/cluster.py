@@ -315,7 +315,7 @@ class Cluster(HttpFaults):
         self._stop_agents()
         self.free_locks()  # a restore would keep the locks, even without their variables
         self._first_index = self.client.operator.restore_snapshot(
-            snapshot, force=True, all_keys=False
+            snapshot, force=True, all_keys=False, keep_work=False
         )
         self.free_locks()  # the locks that the checkpoint has brought back
         self._first_nodes = nodes

@@ -9,6 +9,8 @@ from nodestate.model.settings import BINPACK, FIRST_INDEX, MAX_TRAILING_LOGS
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
 
+FORGET_WORK: Final = "-forget-work"
+"""The flag of `snapshot restore` that a refusal names, if `-yes` is not enough."""
 NOT_CONSENTED: Final = ". Nothing was changed: "
 """In a restore's 412, this text stands between what would be lost and how to go on."""
 

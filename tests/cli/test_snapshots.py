@@ -263,6 +263,7 @@ async def test_a_file_that_cannot_be_written_is_named(scripted, run, tmp_path):
         ([], {"all_keys": "true"}),
         (["-force"], {"force": "true", "all_keys": "true"}),
         (["-yes"], {"all_keys": "false", "same_cluster": "false"}),
+        (["-forget-work"], {"all_keys": "true", "keep_work": "false"}),
     ],
 )
 async def test_a_snapshot_is_restored(scripted, run, tmp_path, flags, query):
@@ -276,6 +277,22 @@ async def test_a_snapshot_is_restored(scripted, run, tmp_path, flags, query):
     asked = scripted.asked[-1]
     assert (asked.body, asked.query) == (CONTENT, query)
     assert asked.headers["Digest"] == digest_of(CONTENT)
+
+
+@pytest.mark.parametrize("flags", [[], ["-yes"]])
+async def test_neither_yes_nor_a_question_consents_to_forgotten_work(
+    scripted, run, tmp_path, flags
+):
+    path = tmp_path / "backup.snap"
+    path.write_bytes(CONTENT)
+    text = "it would run 1 batch job again: web. Nothing was changed: add -forget-work"
+    scripted.on(SNAPSHOT, Answer(text, 412))
+
+    ran = await run("operator snapshot restore", *flags, str(path))
+
+    assert (ran.code, ran.out) == (1, "")
+    assert "1 batch job again: web" in ran.err
+    assert "add -forget-work" in ran.hint
 
 
 async def test_a_failed_restore_prints_the_reason(scripted, run, tmp_path):

@@ -27,7 +27,7 @@ from nodestate.errors import ResponseError
 from nodestate.formats.sealing import PUBLIC_KEY_ADVICE, is_public_key, seal, unseal
 from nodestate.formats.texts import PIPE_READ_ONCE, is_pipe
 from nodestate.model.encoding import encode_json
-from nodestate.wire.operator import NOT_CONSENTED
+from nodestate.wire.operator import FORGET_WORK, NOT_CONSENTED
 lazy from nodestate.cli.cluster.snapshot_files import (
     SnapshotFile,
     Unreadable,
@@ -213,6 +213,10 @@ def _unsealed(path: Path, identity: Path) -> bytes:
             "yes",
             "restore even another cluster's snapshot, or variables without their keys",
         ),
+        switch(
+            "forget-work",
+            "restore even if a migrate disk is left behind, or batch work runs again",
+        ),
     ],
     error_prefix="Failed to restore snapshot",
 )
@@ -236,6 +240,7 @@ async def _restore(session: Session, client: Client, file: str) -> None:
                 keyring=keys,
                 same_cluster=same_cluster,
                 all_keys=all_keys,
+                keep_work=not session.args.forget_work,
             )
         except OSError as error:
             raise CommandError(f"Error reading {path}: {error.strerror}") from error
@@ -249,9 +254,13 @@ async def _restore(session: Session, client: Client, file: str) -> None:
         if error.status != NEEDS_CONSENT:
             raise
         console.progress("")
-        console.output(
-            f"Warning: {error.text.rpartition(NOT_CONSENTED)[0] or error.text}."
-        )
+        concerns, _, how = error.text.rpartition(NOT_CONSENTED)
+        if FORGET_WORK in how:
+            raise CommandError(
+                f"Not restored, and nothing was changed: {concerns}",
+                hint=f"to go on all the same, add {FORGET_WORK}",
+            ) from None
+        console.output(f"Warning: {concerns or error.text}.")
         if session.ask("Restore it all the same? [y/N]").lower() not in {"y", "yes"}:
             raise CommandError("Not restored, and nothing was changed") from None
         await restore(same_cluster=False, all_keys=False)

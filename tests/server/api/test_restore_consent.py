@@ -13,6 +13,7 @@ from nodestate.storage.snapshot_format import SnapshotMeta
 from tests.build import external_body, new_state
 from tests.fsm.saving import pieces_of
 from tests.fsm.work import job, register_job
+from tests.planning.test_restores import AWAY, BATCH, DB, FIRST, state_of
 from tests.server.api.conftest import NODE_PATH, running_api
 from tests.server.api.restoring import file_of, restore, snapshot_of
 from tests.server.api.working import submit
@@ -178,3 +179,30 @@ async def test_a_variable_without_its_key_replaces_a_readable_one_only_if_asked(
     # Now the variable is unreadable anyway.
     assert (await restore(api, own)).status == 200
     assert api.disk.read_file(KEYRING_FILE) == keys
+
+
+@pytest.mark.parametrize(
+    ("stored", "concern"),
+    [
+        (DB, 'would leave the latest data of 1 disk behind: "web.g[0] on n2"'),
+        (BATCH, 'would run 1 batch job again: "web"'),
+    ],
+)
+async def test_a_restore_that_forgets_work_needs_a_consent_of_its_own(
+    api, stored, concern
+):
+    saved, present = snapshot_of(state_of(stored, FIRST)), state_of(stored, *AWAY)
+    state = api.replica.state()
+    for key, node in present.nodes.items():
+        state.put_at(State.nodes, key, node)
+    state.put(State.jobs, stored)
+    for one in AWAY:
+        state.put(State.allocations, one)
+
+    refused = await restore(api, saved, "?same_cluster=false&all_keys=false")
+
+    assert (refused.status, refused.outcome) == (412, "none")
+    assert concern in refused.text
+    assert "'nodestate operator snapshot restore -forget-work'" in refused.text
+    assert (await restore(api, saved, "?keep_work=false")).status == 200
+    assert [*api.replica.state().allocations] == [FIRST.id]

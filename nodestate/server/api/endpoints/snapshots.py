@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from nodestate.clock import in_slices
 from nodestate.errors import (
     NodestateError,
     OutcomeUnknownError,
@@ -34,6 +35,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Refused
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
+from nodestate.planning.restores import disks_left_behind, repeated_batch_jobs
 from nodestate.replication.sealed_keys import SnapshotWithKeys, save_with_keys
 from nodestate.server.api import call as api_call, request
 from nodestate.server.api.call import HttpBackend, HttpCall, index_line
@@ -71,7 +73,7 @@ from nodestate.server.calls.problems import refused
 from nodestate.server.calls.waiting import wait_until_linearizable, wait_until_recovered
 from nodestate.storage.encryption import Cipher, ciphers_in
 from nodestate.storage.snapshot_format import KeyInserter
-from nodestate.wire.operator import NOT_CONSENTED
+from nodestate.wire.operator import FORGET_WORK, NOT_CONSENTED
 from nodestate.wire.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError
 from nodestate.wire.variables import KEYS_APART, KEYS_MISSING
 
@@ -272,8 +274,10 @@ FOREIGN: Final = "the snapshot is of another cluster ({}) and has {}"
 LOSS: Final = (
     ". This cluster loses its {}, and agents stop the tasks that the snapshot lacks"
 )
+LEAVES_DISKS: Final = "the restore would leave the latest data of {} behind: {}"
+REPEATS_WORK: Final = "the restore would run {} again: {}"
 HOW_TO_CONSENT: Final = (
-    "to go on all the same, send {}, or run 'nodestate operator snapshot restore -yes'"
+    "to go on all the same, send {}, or run 'nodestate operator snapshot restore {}'"
 )
 LOCKED_OUT: Final = ". Your token stops working: {}"
 USE_ITS_TOKENS: Final = "go on with one of the snapshot's"
@@ -289,12 +293,14 @@ class _Concern(NamedTuple):
     """Something about a restore that its caller may not want; `text` is "" if it does not apply.
 
     The request's flag `parameter` decides whether the restore is refused for it. Without that flag,
-    which Nomad's command line cannot send, it is refused only if it `destroys` something.
+    which Nomad's command line cannot send, it is refused only if it `destroys` something. `consent`
+    is the flag of our command line.
     """
 
     parameter: str
     text: str = ""
     destroys: bool = False
+    consent: str = "-yes"
 
 
 async def restore_snapshot(call: HttpCall) -> Reply:
@@ -308,7 +314,7 @@ async def restore_snapshot(call: HttpCall) -> Reply:
     is_forced = request.read_flag(call.query, "force")
     demands = {
         name: request.read_flag(call.query, name)
-        for name in (SAME_CLUSTER.name, ALL_KEYS.name)
+        for name in (SAME_CLUSTER.name, ALL_KEYS.name, KEEP_WORK.name)
         if name in call.query
     }
     keyring_bytes, backend = _keyring_bytes(call), call.backend
@@ -322,8 +328,9 @@ async def restore_snapshot(call: HttpCall) -> Reply:
                 keyring += b"\n" + uploaded.open_keys
                 ciphers = _its_keys(uploaded.state, keyring)
             unreadable = await _unreadable(backend, uploaded.state, ciphers)
+            forgotten = await _forgotten_work(call, uploaded.state)
             foreign = _foreign(call, uploaded)
-            _refuse_unasked(call, demands, foreign, unreadable)
+            _refuse_unasked(call, demands, foreign, unreadable, forgotten)
             if is_forced:
                 await _abandon_other(call)
             retired = retired_key_ids(backend.view.state())
@@ -336,7 +343,7 @@ async def restore_snapshot(call: HttpCall) -> Reply:
         finally:
             upload.close()
     if not call.is_replayed:
-        for text in filter(None, (foreign.text, unreadable.text)):
+        for text in filter(None, (foreign.text, unreadable.text, forgotten.text)):
             call.warn(text)
         if may_write_with(backend.view.state(), retired):
             # Only if the snapshot has too old a state version: see `keep_rotation`.
@@ -388,6 +395,24 @@ async def _unreadable(
     return _Concern(ALL_KEYS.name, text, destroys)
 
 
+async def _forgotten_work(call: HttpCall, restored: State) -> _Concern:
+    """Describe the disks that the restore would leave behind, and the work that it would repeat."""
+    call.restart_clock()
+    await wait_until_linearizable(call, deadline_s=call.remaining_s())
+    present = call.backend.view.state()
+    texts = []
+    if disks := await in_slices(
+        disks_left_behind(present, restored), call.backend.clock
+    ):
+        texts.append(LEAVES_DISKS.format(_count(len(disks), "disk"), _some(disks)))
+    if jobs := await in_slices(
+        repeated_batch_jobs(present, restored), call.backend.clock
+    ):
+        texts.append(REPEATS_WORK.format(_count(len(jobs), "batch job"), _some(jobs)))
+    text = ". ".join(texts)
+    return _Concern(KEEP_WORK.name, text, destroys=True, consent=FORGET_WORK)
+
+
 def _foreign(call: HttpCall, uploaded: UploadedSnapshot) -> _Concern:
     """Describe a snapshot that is of another cluster.
 
@@ -423,8 +448,9 @@ def _refuse_unasked(
     if forbidding and not _is_repeat(call):
         consent = "&".join(f"{one.parameter}=false" for one in forbidding)
         text = ". ".join(one.text for one in applying)
+        flags = " ".join(dict.fromkeys(one.consent for one in forbidding))
         raise ProblemError(
-            Problem(412, text + NOT_CONSENTED + HOW_TO_CONSENT.format(consent))
+            Problem(412, text + NOT_CONSENTED + HOW_TO_CONSENT.format(consent, flags))
         )
 
 
@@ -550,7 +576,7 @@ async def _restore(
     except NodestateError as error:
         await _abandon(call, restore_id)
         if str(error) == NOT_EMPTY:
-            how = HOW_TO_CONSENT.format(f"{SAME_CLUSTER.name}=false")
+            how = HOW_TO_CONSENT.format(f"{SAME_CLUSTER.name}=false", "-yes")
             raise ProblemError(Problem(412, NOT_EMPTY + NOT_CONSENTED + how)) from None
         raise
     if call.is_replayed:
@@ -605,6 +631,11 @@ ALL_KEYS: Final = switch(
     "Whether to refuse a snapshot with a variable that could not be decrypted, with 412. By "
     "default, it is refused if that variable would replace one that can be.",
 )
+KEEP_WORK: Final = switch(
+    "keep_work",
+    "Whether to refuse, with 412, a restore that would leave a `migrate` disk behind, or repeat "
+    "batch work; on unless `false`.",
+)
 
 ROUTES: Final = (
     Route(
@@ -657,6 +688,7 @@ ROUTES: Final = (
                 switch("force", "Abandon an unfinished restore."),
                 SAME_CLUSTER,
                 ALL_KEYS,
+                KEEP_WORK,
                 Parameter(
                     "keyring_bytes",
                     "The body begins with a keyring of this length.",

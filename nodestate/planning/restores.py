@@ -1,0 +1,112 @@
+"""Foresees what a restore does to work on real agents: a restore takes back facts too.
+
+The restored state no longer knows where a disk has gone since, or which batch work has run. Both
+functions compare the `present` state with the `restored` one, and return names for a message.
+"""
+
+from nodestate.fsm.state import State
+from nodestate.model.allocation import Allocation, InstanceName
+from nodestate.model.job import DEFAULT_NAMESPACE, Job, JobStatus, job_text
+from nodestate.model.node import Node
+from nodestate.model.steps import Steps
+from nodestate.model.text import NANOSECONDS
+from nodestate.planning.disks import Heirs, has_run
+from nodestate.planning.launches import next_launch
+
+
+def disks_left_behind(present: State, restored: State) -> Steps[list[str]]:
+    """Name the instances whose latest `migrate` data the restored state would not go on with.
+
+    An instance counts if either state wants its disk: the restore may revive a stopped job.
+    """
+    names = []
+    heirs, restored_heirs = Heirs(present), Heirs(restored)
+    for key, job in [*present.jobs.items()]:
+        yield
+        if not (_migrates(job) or _migrates(restored.job(key))):
+            continue
+        earlier = [
+            one for one in restored.allocations_of(key) if restored_heirs.of(one)
+        ]
+        wanted = {one.instance for one in earlier}
+        places = {(one.instance, one.node_key) for one in earlier}
+        for instance, holder in _latest_runs(present, job).items():
+            node = present.node(holder.node_key)
+            if node is None or not node.has_real_agent:
+                continue
+            # Our agent finds the newest copy on its own node. Nomad's knows only the records.
+            is_found = holder.id in restored.allocations or (
+                node.has_own_agent and (instance, holder.node_key) in places
+            )
+            if not is_found and (instance in wanted or heirs.of(holder)):
+                names.append(f"{_named(job, holder.name)} on {node.name}")
+    return sorted(names)
+
+
+def _migrates(job: Job | None) -> bool:
+    return job is not None and any(x.ephemeral_disk.migrate for x in job.task_groups)
+
+
+def _latest_runs(state: State, job: Job) -> dict[InstanceName, Allocation]:
+    begun = filter(has_run, state.allocations_of(job.key))
+    return {one.instance: one for one in sorted(begun, key=lambda x: x.create_index)}
+
+
+def repeated_batch_jobs(present: State, restored: State) -> Steps[list[str]]:
+    """Name the batch jobs whose work has run since the snapshot, and would run again."""
+    # A cluster that has never met the snapshot's nodes has run none of its work.
+    shared = [
+        node
+        for key, node in present.ordinary_nodes.items()
+        if node.has_real_agent and restored.node(key) is not None
+    ]
+    names = []
+    for job in restored.jobs.values():
+        yield
+        if job.stop or not job.type.runs_to_completion:
+            continue
+        if job.is_parent:
+            has_launched = yield from _has_launched(present, restored, job)
+            is_repeated = has_launched and any(map(job.is_for, shared))
+        else:
+            is_unfinished = job.status is not JobStatus.DEAD
+            is_repeated = is_unfinished and _has_gone_on(present, restored, job, shared)
+        if is_repeated:
+            names.append(_named(job, job.id))
+    return sorted(names)
+
+
+def _has_launched(present: State, restored: State, job: Job) -> Steps[bool]:
+    """Say whether a periodic job has had a launch that the restored state would make up for."""
+    name = job_text(job.key)
+    then, now = restored.launch_cursors.get(name), present.launch_cursors.get(name)
+    if then is None or now is None:
+        return False
+    at, reason = yield from next_launch(job, then.after_s * NANOSECONDS)
+    return not reason and at.ns <= now.after_s * NANOSECONDS
+
+
+def _has_gone_on(present: State, restored: State, job: Job, shared: list[Node]) -> bool:
+    """Say whether a job that is unfinished in the snapshot has run in ways that it cannot see.
+
+    An allocation that both states have is no repeat: its agent still knows what has become of it.
+    """
+    earlier = restored.allocations_of(job.key)
+    if not earlier and present.job(job.key) is None:
+        # The job was queued, and has been collected since.
+        return any(map(job.is_for, shared))
+    done = {x.instance for x in earlier if x.is_client_terminal and x.is_successful}
+    collected = (
+        one for one in earlier if not (one.is_terminal or one.id in present.allocations)
+    )
+    unknown = (
+        one
+        for one in present.allocations_of(job.key)
+        if has_run(one) and not (one.id in restored.allocations or one.instance in done)
+    )
+    nodes = (present.node(one.node_key) for one in (*collected, *unknown))
+    return any(node is not None and node.has_real_agent for node in nodes)
+
+
+def _named(job: Job, name: str) -> str:
+    return name if job.namespace == DEFAULT_NAMESPACE else f"{job.namespace}/{name}"

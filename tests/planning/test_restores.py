@@ -1,0 +1,128 @@
+"""Tests which disks a restore is said to leave behind, and which batch work to repeat."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.fsm.state import State
+from nodestate.model.allocation import StopReason, TaskState
+from nodestate.model.batch import LaunchCursor, Periodic
+from nodestate.model.job import EphemeralDisk, JobStatus, JobType, job_text
+from nodestate.model.text import Timestamp
+from nodestate.planning.restores import disks_left_behind, repeated_batch_jobs
+from tests.build import allocation, group, job, key, new_state, node
+from tests.steps import finish
+
+AGENTS = {
+    "ours": {"nomad.version": "1.6.3+nodestate"},
+    "Nomad's": {"nomad.revision": "abc"},
+    "simulated": {"nodestate.version": "1", "nomad.advertise.address": "x"},
+}
+DB = job("web", group(count=1, ephemeral_disk=EphemeralDisk(migrate=True)))
+STICKY = job("web", group(count=1, ephemeral_disk=EphemeralDisk(sticky=True)))
+BATCH = job("web", group(count=1), type=JobType.BATCH)
+STARTED = {"t": TaskState(state="running", started_at=Timestamp(1))}
+ENDED = {"t": TaskState(state="dead", started_at=Timestamp(1))}
+
+
+def state_of(stored, *allocations, agent="ours", nodes=(1, 2)):
+    state = new_state()
+    for number in nodes:
+        made = node(number, name=f"n{number}", attributes=AGENTS[agent])
+        state.put_at(State.nodes, key(number), made)
+    if stored:
+        state.put(State.jobs, stored)
+    for one in allocations:
+        state.put(State.allocations, one)
+    return state
+
+
+def running(number, on, **fields):
+    fields = {"client_status": "running", "task_states": STARTED, **fields}
+    return allocation(f"a{number}", on, name="web.g[0]", create_index=number, **fields)
+
+
+def done(number, on, **fields):
+    return running(number, on, client_status="complete", task_states=ENDED, **fields)
+
+
+def moved(number, on):
+    reason = str(StopReason.MIGRATING)
+    more = {"desired_description": reason, "next_allocation": f"a{number + 1}"}
+    return done(number, on, desired_status="stop", **more)
+
+
+FIRST = running(1, on=1)
+AWAY = moved(1, on=1), running(2, on=2)
+BACK = moved(1, on=1), moved(2, on=2), running(3, on=1)
+STOPPED = replace(DB, stop=True), moved(1, on=1), done(2, on=2, desired_status="stop")
+COPYING = moved(1, on=1), running(2, on=2, client_status="pending", task_states=None)
+LEFT = ["web.g[0] on n2"]
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "agent", "names"),
+    [
+        pytest.param((DB, FIRST), (DB, FIRST), "ours", [], id="unchanged"),
+        pytest.param((DB, FIRST), (DB, *AWAY), "ours", LEFT, id="moved"),
+        pytest.param((DB, FIRST), (DB, AWAY[1]), "ours", LEFT, id="moved, collected"),
+        pytest.param((DB, FIRST), STOPPED, "ours", LEFT, id="moved, stopped"),
+        pytest.param((DB, FIRST), (DB, *COPYING), "ours", [], id="still moving"),
+        pytest.param((DB, *COPYING), (DB, *AWAY), "ours", [], id="has arrived"),
+        pytest.param((DB, FIRST), (DB, *BACK), "ours", [], id="moved back"),
+        pytest.param((DB, FIRST), (DB, *BACK), "Nomad's", ["web.g[0] on n1"], id="back, Nomad"),
+        pytest.param((None,), (DB, AWAY[1]), "ours", LEFT, id="new job"),
+        pytest.param((None,), STOPPED, "ours", [], id="wanted by neither"),
+        pytest.param((DB, FIRST), (DB, *AWAY), "simulated", [], id="simulated"),
+        pytest.param((STICKY, FIRST), (STICKY, *AWAY), "ours", [], id="only sticky"),
+    ],
+)  # fmt: skip
+def test_a_disk_is_left_behind_if_the_restored_state_cannot_find_its_latest_data(
+    then, now, agent, names
+):
+    present, restored = state_of(*now, agent=agent), state_of(*then, agent=agent)
+
+    assert finish(disks_left_behind(present, restored)) == names
+
+
+DEAD = replace(BATCH, status=JobStatus.DEAD)
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "is_repeated"),
+    [
+        pytest.param((BATCH,), (BATCH,), False, id="still queued"),
+        pytest.param((BATCH,), (DEAD, done(1, on=1)), True, id="was queued"),
+        pytest.param((BATCH,), (None,), True, id="was queued, collected"),
+        pytest.param((BATCH, FIRST), (DEAD, done(1, on=1)), False, id="has ended"),
+        pytest.param((BATCH, FIRST), (BATCH, *AWAY), True, id="moved"),
+        pytest.param((BATCH, FIRST), (BATCH, *COPYING), False, id="still moving"),
+        pytest.param((BATCH, FIRST), (None,), True, id="collected"),
+        pytest.param((DEAD, done(1, on=1)), (None,), False, id="had ended"),
+        pytest.param((BATCH, done(1, on=1)), (BATCH, AWAY[1]), False, id="new version"),
+        pytest.param((replace(BATCH, stop=True),), (BATCH, FIRST), False, id="was stopped"),
+        pytest.param((None,), (BATCH, FIRST), False, id="new job"),
+        pytest.param((DB, FIRST), (DB, *AWAY), False, id="service"),
+    ],
+)  # fmt: skip
+def test_batch_work_is_repeated_if_the_restored_state_cannot_see_that_it_has_run(
+    then, now, is_repeated
+):
+    def names(**how):
+        return finish(repeated_batch_jobs(state_of(*now, **how), state_of(*then)))
+
+    assert names() == ["web"] * is_repeated
+    assert names(agent="simulated") == []
+    assert names(nodes=(3,)) == []
+
+
+@pytest.mark.parametrize(("after_s", "names"), [(3599, []), (3600, ["web"])])
+def test_a_periodic_job_is_repeated_once_it_has_had_a_launch(after_s, names):
+    hourly = replace(BATCH, periodic=Periodic(enabled=True, spec="0 * * * *"))
+    states = state_of(hourly), state_of(hourly)
+    for state, at_s in zip(states, (after_s, 0), strict=True):
+        cursor = LaunchCursor(
+            namespace="default", job_id="web", after_s=at_s, create_index=1
+        )
+        state.put_at(State.launch_cursors, job_text(hourly.key), cursor)
+
+    assert finish(repeated_batch_jobs(*states)) == names
