@@ -131,16 +131,18 @@ class TrueTime:
     def _drift_s(self, until_s: float) -> float:
         """Return by how much the cluster's time may have moved without a step.
 
-        That comes of short moves of clocks, and of a move back that almost cancels an outage.
+        That comes of short moves of clocks, and of a move back that almost cancels an outage. A
+        downtime is such an outage from its last write on.
         """
         short_s: Counter[str] = Counter()
         cancelled_s = 0.0
+        outages = [*self._gaps, *self._unsure]
         for at_s, name, by_s in self._moves:
             if at_s > until_s:
                 break
             if abs(by_s) <= NEAR_STEP_S:
                 short_s[name] += math.ceil(abs(by_s) * 1000)
-            elif any(abs(x.to_s - x.from_s + by_s) <= NEAR_STEP_S for x in self._gaps):
+            elif any(abs(x.to_s - x.from_s + by_s) <= NEAR_STEP_S for x in outages):
                 cancelled_s = STEP_S
         # The time may go from a clock that is behind to one that is ahead.
         return 2 * max(short_s.values(), default=0) / 1000 + cancelled_s

@@ -45,6 +45,22 @@ def test_a_time_without_a_leader_may_count_only_if_it_is_short(away_s, most_s):
     assert (time.least_s(1, now_s), time.most_s(1, now_s)) == (19, most_s - 1)
 
 
+@pytest.mark.parametrize(("by_s", "least_s"), [(-60, -15), (-90, 15)])
+def test_a_move_back_may_cancel_a_downtime_that_counts_from_the_last_write(
+    by_s, least_s
+):
+    now_s = 0
+    time = TrueTime(["server1"], lambda: now_s)
+    for now_s in [*range(51), *range(55, 71)]:
+        if now_s == 55:
+            time.on_move("server1", by_s * SECOND_NS)
+            time.on_start("server1")
+        time.on_leading(term=1 if now_s <= 50 else 2)
+    time.finish(faults=(), writes_s=[20])
+
+    assert time.least_s(20, now_s) == least_s
+
+
 @pytest.mark.slow
 def test_drawn_steps_fall_amid_each_kind_of_deadline_and_break_no_promise():
     verdicts = play_seeds([7], 0, CLOCKS) + play_seeds([20], 0, AGENTS)
