@@ -72,7 +72,7 @@ class ProxyFault:
     def on_request(self, passage: Passage) -> None:
         """Act on a connection's new request or health check, before the server gets it."""
 
-    def on_leave(self, passage: Passage) -> None:
+    async def on_leave(self, passage: Passage) -> None:
         """Note that a connection's client has stopped sending."""
 
     def tear(self, exchange: Exchange, piece: bytes) -> bytes | None:  # noqa: ARG002  a hook
@@ -348,8 +348,8 @@ class Passage:
             with suppress(OSError):
                 while self.is_stalled and await self._reader.read(PIECE_BYTES):
                     pass
-            for fault in self._proxy.faults:
-                fault.on_leave(self)
+            for fault in tuple(self._proxy.faults):  # the hook may end a fault
+                await fault.on_leave(self)
             # The client may have closed only its own direction, and still be reading.
             if self._server is not None and self._answers is not None:
                 with suppress(OSError):

@@ -5,7 +5,7 @@ simulated agents too.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final, override
 from weakref import WeakSet
@@ -42,7 +42,7 @@ class Silence(Stall):
 
     name = "pause"
     server: str
-    on_give_up: Callable[[Exchange], None]
+    on_give_up: Callable[[Exchange], Awaitable[None]]
     """Called with each unanswered request whose connection the client closes."""
 
     @override
@@ -56,9 +56,9 @@ class Silence(Stall):
             self.silence(passage)
 
     @override
-    def on_leave(self, passage: Passage) -> None:
+    async def on_leave(self, passage: Passage) -> None:
         if passage.is_stalled:
-            self.on_give_up(passage.exchange)
+            await self.on_give_up(passage.exchange)
 
 
 @dataclass(eq=False, kw_only=True)

@@ -36,6 +36,8 @@ PAUSE_S: Final = 65.0
 """
 TRIES_AT_ONE_SERVER_MAX: Final = 3
 """A tool that stays with a failing server for more tries is taken to have only that address."""
+PARALLEL_S: Final = 1.0
+"""A request that follows another this soon may have been sent in parallel to it."""
 LAG_S: Final = 3.0
 
 _WAIT: Final = re.compile(rb"(?<=[?&])wait=[^& ]*&?")
@@ -246,6 +248,7 @@ class Pause(AtKind):
     @override
     def _make_fault(self, exchange: Exchange) -> ProxyFault:
         self.hit = self._at_latest(exchange)
+        self._began_s = now_s()
         self._wait_anew()
         self._kind = kind_of(exchange)
         return Silence(server=exchange.server, on_give_up=self._note_give_up)
@@ -253,20 +256,25 @@ class Pause(AtKind):
     def _wait_anew(self) -> None:
         self._due_s = now_s() + (self.trial.timeout_s or PAUSE_S)
 
-    def _note_give_up(self, exchange: Exchange) -> None:
+    async def _note_give_up(self, exchange: Exchange) -> None:
         # The connections of a stuck tool close when the search kills it.
         if kind_of(exchange) != self._kind or self._is_over or self.is_stuck:
             return
         self._has_given_up = True
         self._try_count += 1
-        if self._try_count <= TRIES_AT_ONE_SERVER_MAX:
+        if not self.trial.fails_over:
+            await self._end_fault()
+        elif self._try_count <= TRIES_AT_ONE_SERVER_MAX:
             self._wait_anew()
 
     @override
     async def _follow(self, exchange: Exchange, *, is_alike: bool) -> None:
         assert self._first is not None
-        # Some tools stop waiting, and ask again, without closing the first connection.
-        self._has_given_up |= is_alike
+        # Some tools stop waiting, and ask again, without closing the first connection. A tool
+        # that reads several nodes at once has given nothing up.
+        is_same = exchange.subject == self._first.subject
+        is_later = now_s() >= self._began_s + PARALLEL_S
+        self._has_given_up |= is_same or (is_alike and is_later)
         is_elsewhere = exchange.server != self._first.server
         if self._has_given_up and (is_elsewhere or not self.trial.fails_over):
             await self._end_fault()
@@ -297,7 +305,13 @@ class Lag(Injector):
         return now_s() < self._ends_at_s
 
     @override
+    def grace_s(self) -> float:
+        """Count the limit from the lag's end: a tool that polls slowly is misled for that long."""
+        return self._ends_at_s + self._limit_s - now_s() if self.hit else 0
+
+    @override
     def begin(self, limit_s: float) -> None:
+        self._limit_s = limit_s
         # One server never answers from before what it has served, so one direct address is safe.
         self.must_be_named = not self.trial.is_of_daemon
         self._counts: Counter[str] = Counter()
@@ -350,7 +364,8 @@ class Lag(Injector):
             return
         self._counts[subject] += 1
         # The third read is the one that goes back in time, so a tool that polls slowly gets it too.
-        if self._counts[subject] < 3:
+        # A new subject does not prolong the lag, or one with the time in its query would never end.
+        if self._counts[subject] < 3 and (period_s or not self.hit):
             before_s = self._ends_at_s if self.hit else 0
             self._ends_at_s = max(before_s, at_s + LAG_S + period_s)
         if self._counts[subject] % 2:

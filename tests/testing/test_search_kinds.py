@@ -236,6 +236,7 @@ class Clock:
 def clock():
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr("nodestate.testing.daemons.now_s", clock := Clock())
+        patched.setattr("nodestate.testing.trouble_trials.now_s", clock)
         patched.setattr("nodestate.testing.daemons.WATCHING_S", 0.1)
         yield clock
 

@@ -6,8 +6,10 @@ No habit of the sample tool shows without a fault, so one search's clean runs se
 import asyncio
 import os
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -15,9 +17,10 @@ from nodestate.testing import trouble_trials
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.runs import Tool
 from nodestate.testing.search import Search
+from nodestate.testing.switches import SwitchedProcess
 from nodestate.testing.testbed import running_testbed
 from nodestate.testing.trials import Injector, Trial
-from nodestate.testing.trouble_trials import PAUSE_S, Pause
+from nodestate.testing.trouble_trials import LAG_S, PAUSE_S, Lag, Pause
 from tests.testing.fake_testbed import TROUBLE
 
 NODES = "/v1/nodes"
@@ -160,9 +163,8 @@ class Paused:
 
     def give_up(self, after_s):
         self.now_s += after_s
-        self.request_faults[0].on_leave(
-            SimpleNamespace(is_stalled=True, exchange=self.exchange)
-        )
+        passage = SimpleNamespace(is_stalled=True, exchange=self.exchange)
+        asyncio.run(self.request_faults[0].on_leave(passage))
 
 
 def test_a_tool_may_wait_a_minute_for_each_of_three_tries_before_it_fails_over(
@@ -201,6 +203,32 @@ def test_a_request_of_another_thread_does_not_end_a_pause(monkeypatch):
     assert tool.pause.is_stuck
 
 
+def test_a_tool_with_one_address_need_not_ask_again_to_end_a_pause(monkeypatch):
+    """A daemon may give a request up for good, and then only wait for its open watch."""
+    tool = Paused(monkeypatch)
+    tool.ask()
+    tool.give_up(10)
+    tool.now_s += PAUSE_S
+
+    assert (tool.request_faults, tool.pause.is_stuck) == ([], False)
+
+
+@pytest.mark.parametrize(
+    ("after_s", "node", "is_stuck"), [(0, "b", True), (0, "a", False), (1, "b", False)]
+)
+def test_asking_again_ends_a_pause_but_a_request_in_parallel_does_not(
+    monkeypatch, after_s, node, is_stuck
+):
+    tool = Paused(monkeypatch, path="/v1/node/a")
+    tool.now_s = 100
+    tool.ask(path="/v1/node/a")
+    tool.now_s += after_s
+    tool.ask(path=f"/v1/node/{node}")
+    tool.now_s += PAUSE_S
+
+    assert tool.pause.is_stuck == is_stuck
+
+
 def test_a_stuck_tool_stays_stuck_when_it_is_killed(monkeypatch):
     tool = Paused(monkeypatch)
     tool.ask()
@@ -216,6 +244,53 @@ def test_a_pause_ends_before_the_tool_is_started_again(monkeypatch):
     tool.pause.before_restart()
 
     assert tool.request_faults == []
+
+
+class Lagging:
+    """A `Lag` of a daemon, in virtual time and without servers."""
+
+    def __init__(self, monkeypatch):
+        self.now_s = 0
+        monkeypatch.setattr(trouble_trials, "now_s", lambda: self.now_s)
+        leader, follower = (
+            Mock(SwitchedProcess, back=f"h:{port}", files=Mock()) for port in (1, 2)
+        )
+        cluster = Mock(run=asyncio.run, servers=AsyncMock(proxies=[leader, follower]))
+        cluster.servers.find.return_value = leader
+        cluster.servers.forwarding_to = nullcontext
+        self.lag = Lag(cluster, Trial("stale", 1, is_of_daemon=True), "lacks {}")
+        self.lag.begin(30)
+
+    def reads_old_data(self, after_s, query="?stale"):
+        self.now_s += after_s
+        exchange = Exchange("one", "GET", NODES, query)
+        asyncio.run(self.lag.before_request(exchange))
+        return exchange.detour == ("h", 2)
+
+
+@pytest.mark.parametrize("period_s", [1, 20])
+def test_a_daemon_reads_back_in_time_and_then_has_its_whole_limit(
+    monkeypatch, period_s
+):
+    tool = Lagging(monkeypatch)
+    assert not tool.reads_old_data(0)
+    assert tool.lag.grace_s() == 0
+    tool.lag.before_meanwhile_write(1)
+
+    assert [tool.reads_old_data(period_s) for _ in range(3)] == [True, False, True]
+    assert tool.lag.hit == f"request 2, GET {NODES}, lacks 1 of -meanwhile"
+    assert (tool.lag.awaits_request, tool.lag.grace_s()) == (True, LAG_S + 30)
+    assert [tool.reads_old_data(x) for x in (LAG_S, 0)] == [False, False]
+    assert not tool.lag.awaits_request
+
+
+def test_a_lag_ends_although_each_read_has_another_query(monkeypatch):
+    tool = Lagging(monkeypatch)
+    tool.lag.before_meanwhile_write(1)
+
+    are_old = [tool.reads_old_data(1, f"?stale&time={n}") for n in range(5)]
+
+    assert are_old == [True, True, True, False, False]
 
 
 def test_requests_are_of_one_kind_if_only_names_differ_unless_a_drain_lies_between():
