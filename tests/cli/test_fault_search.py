@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import suppress
-from http.client import HTTPConnection
+from http.client import HTTPConnection, IncompleteRead
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -47,7 +47,7 @@ WITH_NODESTATE = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         ("-faults meanwhile -- true", "needs -meanwhile without -daemon"),
         ("-faults meanwhile -meanwhile true -daemon -- true", "without -daemon"),
         ("-faults cut -daemon -- true", "needs -daemon and -meanwhile"),
-        ("-faults stale -meanwhile true -- true", "needs -daemon and -meanwhile"),
+        ("-replay half_answer@1 -- true", "or fail_read@0.1:/v1/nodes"),
         ("-faults down -daemon -meanwhile true -- true", "-meanwhile and -again"),
         ("-faults down -again -- true", "needs -daemon, -meanwhile and -again"),
         ("-faults new_cluster -- true", "needs -daemon or -again"),
@@ -189,6 +189,14 @@ def control(port, url):
         ("/v1/nodes", 200),
         ("/v1/node/pools", 502),
     ]
+
+    fault = ask(port, "/no_leader", {"times": 1})
+    assert ask(url, "/v1/nodes", method="GET") == 503
+    assert ask(port, "/end", fault) == {"hits": ["GET /v1/nodes"]}
+    fault = ask(port, "/half_answer", {"times": 1})
+    with pytest.raises(IncompleteRead):
+        names()
+    assert ask(port, "/end", fault) == {"hits": ["GET /v1/nodes"]}
 
     cut = ask(
         port, "/partition", {"server": "follower", "other": "leader", "one_way": True}
