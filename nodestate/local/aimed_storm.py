@@ -19,7 +19,7 @@ from nodestate.local.faults import ISOLATE, KILL, KINDS, PARTITION, PAUSE, Serve
 from nodestate.local.probe import POLL_S
 from nodestate.local.relays import Relays, Request, relaying
 from nodestate.local.storm import BLOW_S, CALM_S, Storm
-from nodestate.system.tool_environment import cluster_variables
+from nodestate.system.tool_environment import cluster_variables, past_proxies
 
 EXIT_NOT_TESTED: Final = 125
 """The storm's own failures have this code, which commands hardly use, as in `timeout` and `env`."""
@@ -81,7 +81,10 @@ def run_aimed_storm(
                 "the command sent no request to its NOMAD_ADDR or NODESTATE_ADDR"
             )
     if code == 0 and not run.met_count:
-        raise ClusterError("the command met no fault, so nothing was tested")
+        raise ClusterError(
+            "the command met no fault, so nothing was tested. Faults begin "
+            f"{FIRST_CALM_S:g} s after its first request; for a short command, use `nodestate test`"
+        )
     return code
 
 
@@ -103,12 +106,12 @@ class _Run:
         self._now_s = asyncio.get_running_loop().time
         call_at_end(lambda: setattr(self, "_is_interrupted", True))
         async with relaying(self._storm.cluster.servers) as self._relays:
-            variables = {**environment, **cluster_variables(self._relays.urls)}
+            own = cluster_variables(self._relays.urls) | past_proxies(environment)
             try:
                 # The command shares our terminal and process group: it may ask questions, and
                 # gets Ctrl-C and Ctrl-Z as it would without the storm.
                 self._process = await asyncio.create_subprocess_exec(
-                    *words, env=variables
+                    *words, env={**environment, **own}
                 )
             except OSError as error:
                 raise CannotRunError(words[0], error) from error

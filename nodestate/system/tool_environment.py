@@ -31,6 +31,15 @@ def cluster_variables(urls: Sequence[str], token: str = "") -> dict[str, str]:
     return addresses | ({"NOMAD_TOKEN": token} if token else {})
 
 
+def past_proxies(environment: Mapping[str, str], hosts: str = _HOST) -> dict[str, str]:
+    """Return the variables that let a child process reach `hosts` without the user's HTTP proxy."""
+    others = environment.get("no_proxy") or environment.get("NO_PROXY")
+    if others == "*":
+        return {}
+    direct = ",".join(filter(None, (others, hosts)))
+    return {"no_proxy": direct, "NO_PROXY": direct}
+
+
 def lead_nowhere() -> Callable[[], None]:
     """Let this process find no cluster; return a function that undoes that, as often as needed."""
     return _replace({**cluster_variables([_NOWHERE]), TEST_FOLDER_VARIABLE: os.devnull})

@@ -16,6 +16,7 @@ from nodestate.system.tool_environment import (
     OF_ANOTHER_CLUSTER,
     TEST_FOLDER_VARIABLE,
     cluster_variables,
+    past_proxies,
 )
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
@@ -313,19 +314,15 @@ class Testbed:
         if self._fixed_port is not None and not other:
             self._fixed_port.lead_to(first)
         urls = [other] if other else [*dict.fromkeys((first, *cluster.urls))]
-        variables = cluster_variables(urls, cluster.token)
-        known = self._environment
-        others = known.get("no_proxy") or known.get("NO_PROXY")
-        if others != "*":
-            own = "127.0.0.1,localhost" if self._fixed_port else "127.0.0.1"
-            direct = ",".join(filter(None, (others, own)))
-            variables |= {"no_proxy": direct, "NO_PROXY": direct}
-        return variables
+        own = "127.0.0.1,localhost" if self._fixed_port else "127.0.0.1"
+        direct = past_proxies(self._environment, own)
+        return cluster_variables(urls, cluster.token) | direct
 
     def _add_nodes(self) -> None:
         """Start the simulated agents; after a rewind they take up their old nodes and allocations.
 
-        A node that the set-up has purged or left silent gets no agent.
+        A node that the set-up has purged or left silent gets no agent. If the set-up has restored a
+        snapshot that lacks the simulated nodes, they join anew in each run.
         """
         if self._node_count:
             agents = self.cluster.run_agents(

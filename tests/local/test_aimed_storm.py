@@ -133,7 +133,7 @@ def test_a_success_without_a_fault_is_an_error_and_a_failure_keeps_its_code(
 ):
     monkeypatch.setattr(aimed_storm, "FIRST_CALM_S", 600)
 
-    with pytest.raises(ClusterError, match="met no fault, so nothing was tested"):
+    with pytest.raises(ClusterError, match=r"nothing was tested.*`nodestate test`"):
         storm.run("ask(0).recv(99)")
     assert storm.said == ["the command met no fault, and exited with 0"]
 
@@ -158,6 +158,15 @@ def test_the_command_outlives_the_faults_but_not_a_signal_to_the_storm(
 
     assert storm.run("import time; time.sleep(600)") in {137, 143}
     assert storm.said[0] == "the faults have ended; waiting for the command"
+
+
+@pytest.mark.slow
+def test_the_command_reaches_the_relays_past_the_users_proxy(storm, monkeypatch, capfd):
+    monkeypatch.setenv("no_proxy", "localhost")
+
+    storm.run("print(os.environ['no_proxy'], os.environ.get('NO_PROXY')); sys.exit(1)")
+
+    assert capfd.readouterr().out.split() == ["localhost,127.0.0.1"] * 2
 
 
 def test_a_command_that_does_not_exist_is_named(storm):
