@@ -72,7 +72,8 @@ def early_reboots(run: Run) -> Sentences:
 def purges_in_drain(run: Run) -> Sentences:
     """Return a harm for each purge of a node before the end of its slow drain.
 
-    These are harms even if the runs without faults do the same.
+    These are harms even if the runs without faults do the same. So a handler that must purge at the
+    end of a notice is reported if the notice is shorter than a slow drain.
     """
     if run.seen.trial.fault != SLOW_DRAIN.fault:
         return {}
@@ -163,6 +164,7 @@ def _early_exit(run: Run, clean: Sequence[Run]) -> Sentences:
 
 
 def _too_many_closed(run: Run, clean: Sequence[Run]) -> Sentences:
+    """Return a harm if more nodes were ineligible at once, those of `-meanwhile` included."""
     closed = run.maintenance.closed or 0
     usual = [one.maintenance.closed for one in clean]
     most = max(one or 0 for one in usual)

@@ -193,7 +193,10 @@ class Stubs:
         return self._call("exit", [])[0]
 
     def work_on(self, node_id: str) -> list[str]:
-        """Return the names of the allocations that would die with a node's machine."""
+        """Return the names of the allocations that would die with a node's machine.
+
+        Those include tasks that are still stopping after a forced drain.
+        """
         work = self._allocations_on(node_id)
         if work and self._nodes().get(node_id, {}).get("Status") == "ready":
             # A snapshot may have allocations that the node lost long ago.

@@ -593,7 +593,7 @@ class NewCluster(Injector):
 
 
 class Late(Injector):
-    """Holds back each answer that tells a blocking query of a change.
+    """Holds back each answer that tells a blocking query of a change; event streams are on time.
 
     A query that is sent again waits only for the rest of the delay. Otherwise a correct tool with
     a short time limit would never get an answer.
