@@ -196,8 +196,9 @@ class _Run:
         events = [one for one in hit.events if one[0] >= began_s] if hit else []
         for name, request in self._relays.firsts.items():
             if request is not hit:
+                # Not "asked": the relay of a dead server refuses requests without seeing them.
                 again = " again" if name == server else ""
-                events.append((request.sent_s, f"asked {name}{again}"))
+                events.append((request.sent_s, f"reached {name}{again}"))
         if self._exit.done():
             exited_s, code = self._exit.result()
             events.append((exited_s, f"exited with {code}"))

@@ -144,6 +144,7 @@ def test_a_storm_has_a_seed_and_repeats_the_address_in_its_commands(
         (0, 0),
         (7, 7),
         (ClusterError("the servers do not agree"), 125),
+        (OSError(28, "No space left on device"), 125),
         (CannotRunError("tool", PermissionError(13, "Permission denied")), 126),
         (CannotRunError("tool", FileNotFoundError(2, "No such file")), 127),
     ],

@@ -112,7 +112,7 @@ sys.exit(7)
 
     assert (code, storm.injected) == (7, [("pause", "s2", 30), "heal"])
     assert storm.said == [
-        "the command got 503, asked s1, exited with 7",
+        "the command got 503, reached s1, exited with 7",
         "the command met 1 fault, and exited with 7",
     ]
 

@@ -8,7 +8,14 @@ from typing import Annotated, Final
 
 from nodestate.cli.cluster.local import ADDRESS_FLAG, found_cluster
 from nodestate.cli.flags import Flag, duration, switch
-from nodestate.cli.session import EXIT_OK, CommandError, Session, command, duration_flag
+from nodestate.cli.session import (
+    EXIT_FAILED,
+    EXIT_OK,
+    CommandError,
+    Session,
+    command,
+    duration_flag,
+)
 from nodestate.cli.times import days_as_hours
 from nodestate.local import breaking, faults, healing
 from nodestate.local.aimed_storm import EXIT_NOT_TESTED, CannotRunError, run_aimed_storm
@@ -229,6 +236,11 @@ def _storm(session: Session) -> int:
         elif args.program:
             error.exit_code = EXIT_NOT_TESTED
         raise
+    except (
+        OSError
+    ) as error:  # as from a full disk; the usual 1 would seem the command's
+        code = EXIT_NOT_TESTED if args.program else EXIT_FAILED
+        raise CommandError(f"Error: {error}", code) from error
 
 
 @command("local resume", LEADER, does="write", asks="nobody", flags=[ADDRESS_FLAG])
