@@ -130,11 +130,11 @@ def _is_blocking_query(exchange: Exchange) -> bool:
     return exchange.is_watch and not exchange.is_stream
 
 
-def _wait_s(watch: Exchange) -> float:
+def asked_wait_s(watch: Exchange, default_s: float = WATCH_S) -> float:
     if wait := _ASKED_WAIT.search(watch.query):
         with suppress(ValueError):
             return parse_duration_ns(wait[1]) / 1e9
-    return WATCH_S
+    return default_s
 
 
 # How a fault begins and ends
@@ -266,7 +266,9 @@ class Injector:
 
     def longest_watch_s(self) -> float:
         """Guess how long the tool takes to give up a silent watch; 0 if it only polls."""
-        return max((_wait_s(one) for one in self.exchanges if one.is_watch), default=0)
+        return max(
+            (asked_wait_s(one) for one in self.exchanges if one.is_watch), default=0
+        )
 
     @property
     def asks_for_missing(self) -> bool:

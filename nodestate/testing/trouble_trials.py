@@ -19,6 +19,7 @@ from nodestate.testing.trials import (
     SLOW_DRAIN_S,
     Injector,
     ReadPlace,
+    asked_wait_s,
     is_stale_read,
     kind_of,
 )
@@ -34,12 +35,15 @@ NO_LEADER_S: Final = 3.0
 PAUSE_S: Final = 65.0
 """How long a tool may wait for a paused server, unless `-timeout` says; a limit of a minute is right.
 """
+PAUSED_WAIT_S_MAX: Final = 30.0
+"""The longest `wait` of a request that may meet a pause; a right time limit is up to twice that."""
 TRIES_AT_ONE_SERVER_MAX: Final = 3
 """A tool that stays with a failing server for more tries is taken to have only that address."""
 PARALLEL_S: Final = 1.0
 """A request that follows another this soon may have been sent in parallel to it."""
 LAG_S: Final = 3.0
 
+_INDEX: Final = re.compile(r"[?&]index=")
 _WAIT: Final = re.compile(rb"(?<=[?&])wait=[^& ]*&?")
 
 
@@ -222,8 +226,14 @@ class Pause(AtKind):
     @staticmethod
     @override
     def can_hit(exchange: Exchange) -> bool:
-        """Spare watches: a right tool may wait five minutes for one. They have the fault `stall`."""
-        return not exchange.is_watch
+        """Spare watches: a right tool may wait five minutes for one. They have the fault `stall`.
+
+        The first round of a blocking query, with index 0, does not block. But the same code sends
+        it, with the same time limit, so it is spared too if that limit may exceed `PAUSE_S`.
+        """
+        default_s = math.inf if _INDEX.search(exchange.query) else 0
+        is_patient = asked_wait_s(exchange, default_s) > PAUSED_WAIT_S_MAX
+        return not (exchange.is_watch or is_patient)
 
     @property
     @override

@@ -194,6 +194,21 @@ def test_a_tool_that_stays_with_a_silent_server_is_stuck_however_often_it_asks(
     assert tool.now_s == 3 + PAUSE_S
 
 
+@pytest.mark.parametrize(
+    ("query", "is_hit"),
+    [
+        ("", True),
+        ("?index=0&wait=30s", True),
+        ("?index=7&wait=30s", False),
+        ("?index=0&wait=1m", False),
+        ("?wait=300000ms", False),
+        ("?index=0", False),
+    ],
+)
+def test_a_pause_spares_watches_and_the_first_round_of_a_long_one(query, is_hit):
+    assert Pause.can_hit(Exchange("one", "GET", NODES, query)) == is_hit
+
+
 def test_a_request_of_another_thread_does_not_end_a_pause(monkeypatch):
     tool = Paused(monkeypatch, timeout_s=5)
     tool.ask()
