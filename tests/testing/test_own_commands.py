@@ -177,7 +177,8 @@ def test_nodestates_drain_roll_and_job_commands_pass_each_fault_without_giving_u
     known = re.compile("nothing to hit|-meanwhile exited with an error|a sleep hides")
     assert [one for one in report["NotCompared"] if not known.search(one)] == []
     repeated = {one["Fault"] for one in report["Runs"] if "run again" in one["Text"]}
-    assert repeated - may_fail == {"crash"}
+    # A real server holds a request through a short election, so a command does not outwait 503s.
+    assert repeated - may_fail - {"no_leader"} == {"crash"}
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")

@@ -26,7 +26,8 @@ BUSY = "simulated-00000"
 JOB = 'job "web" {\ndatacenters = ["dc1"]\ntask "t" { driver = "exec" }\n}'
 TIMEOUT_S = 30
 GRACE_S = 0.4
-REPEATED = "call of announce team is made 2 times in place of 1"
+REPEATED = r"call of announce team is made \d+ times in place of 1"
+"""A lag misleads a daemon at every other read, however many it makes in that time."""
 MISSED = "call of announce team is missing; namespace team is missing"
 SHELL = r"""
 bug=$(cat "$BUG")
@@ -288,7 +289,7 @@ def test_each_daemon_bug_in_following_changes_is_found_by_its_fault(
     clock.is_vain = has_erred
 
     harm = REPEATED if fault == "stale" else MISSED
-    assert play(mirror, trial, bug).endswith(f", but {harm}")
+    assert re.search(f", but {harm}$", play(mirror, trial, bug))
 
 
 # Stand-ins
