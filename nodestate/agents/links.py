@@ -322,20 +322,14 @@ class HttpLink:
     async def previous_disk(
         self, node: Identity, allocation_id: str, page: int, offset: int, limit: int
     ) -> DiskPage:
-        """Return a slice of a page, or else the whole page."""
-        ask = partial(
-            self._agents.previous_disk,
+        return await self._agents.previous_disk(
             node.node_id,
             node.secret_id,
             allocation_id,
             page,
+            offset=offset,
+            limit=limit,
         )
-        try:
-            return await ask(offset=offset, limit=limit)
-        except ResponseError as error:
-            if error.status != HTTPStatus.BAD_REQUEST:
-                raise
-        return await ask()  # a server of 0.13.0 refuses these keys unless they are 0
 
     async def needed_disks(self, node: Identity) -> tuple[str, ...]:
         return await self._agents.needed_disks(node.node_id, node.secret_id)

@@ -1,41 +1,74 @@
-"""The texts in `DiskPage.fault` on which a replacement's agent acts.
+"""Why a page of a disk is missing: the codes in `DiskPage.code`, on which the asking agent acts.
 
-Only a text can say why a page is missing: a server of an earlier release passes on no field that it
-does not know. Any other text stands for a failure that leaves the data where it is.
+A server or an agent of 0.14.0 sends and compares only the texts, so their wording must stay for as
+long as that release may run beside this one.
 """
 
-from typing import Final
+from enum import StrEnum
+from typing import Final, Self
+
+from nodestate.wire.nodes import DiskPage
 
 SILENCE_S_MAX: Final = 120.0
 """How long the old node may be silent before its disk is given up, as while it reboots."""
 
-NONE_HAS_RUN: Final = "no earlier allocation is known to have run"
-NODE_GONE: Final = "the node is gone"
-LONG_SILENT: Final = "the node has been silent for two minutes"
-CANNOT_SEND: Final = "the node's agent is Nomad's, or older than 0.13.0"
-REMOVED: Final = "its data has been removed"
-REMOVED_IN_PART: Final = "its data has been removed in part"
-NOT_STOPPED: Final = "it has not stopped"
-"""Without `may_pass`, the allocation runs on until its replacement is healthy."""
-SILENT: Final = "the node does not answer"
-LATE: Final = "the node is alive, but its agent has sent no page in time"
-NOT_KNOWN: Final = "the agent does not know it"
-NOT_AWAITED: Final = "the allocation waits for no disk"
+
+class DiskFault(StrEnum):
+    """A fault's code, with the text that users read."""
+
+    text: str
+
+    def __new__(cls, code: str, text: str = "") -> Self:
+        fault = str.__new__(cls, code)
+        fault._value_ = code
+        fault.text = text
+        return fault
+
+    NONE_HAS_RUN = "none_has_run", "no earlier allocation is known to have run"
+    NODE_GONE = "node_gone", "the node is gone"
+    LONG_SILENT = "long_silent", "the node has been silent for two minutes"
+    CANNOT_SEND = "cannot_send", "the node's agent is Nomad's, or older than 0.13.0"
+    REMOVED = "removed", "its data has been removed"
+    REMOVED_IN_PART = "removed_in_part", "its data has been removed in part"
+    NOT_STOPPED = "not_stopped", "it has not stopped"
+    """Without `may_pass`, the allocation runs on until its replacement is healthy."""
+    SILENT = "silent", "the node does not answer"
+    LATE = "late", "the node is alive, but its agent has sent no page in time"
+    NOT_KNOWN = "not_known", "the agent does not know it"
+    NOT_AWAITED = "not_awaited", "the allocation waits for no disk"
+    OTHER = "other"
+    """A failure that leaves the data where it is, such as an unreadable file."""
+
+    def page(self, text: str = "", *, may_pass: bool = False) -> DiskPage:
+        """Return an answer with this fault; `text` is for a fault that has none of its own."""
+        return DiskPage(fault=self.text or text, code=self.value, may_pass=may_pass)
+
 
 NO_DATA: Final = (
-    NONE_HAS_RUN,
-    NODE_GONE,
-    LONG_SILENT,
-    CANNOT_SEND,
-    REMOVED,
-    REMOVED_IN_PART,
-    NOT_STOPPED,
+    DiskFault.NONE_HAS_RUN,
+    DiskFault.NODE_GONE,
+    DiskFault.LONG_SILENT,
+    DiskFault.CANNOT_SEND,
+    DiskFault.REMOVED,
+    DiskFault.REMOVED_IN_PART,
+    DiskFault.NOT_STOPPED,
 )
 """Without `may_pass`, these say that the data cannot come, so the replacement starts empty."""
-DELAYS: Final = (NOT_STOPPED, SILENT, LATE, NOT_KNOWN, NOT_AWAITED)
+DELAYS: Final = (
+    DiskFault.NOT_STOPPED,
+    DiskFault.SILENT,
+    DiskFault.LATE,
+    DiskFault.NOT_KNOWN,
+    DiskFault.NOT_AWAITED,
+)
 """These say nothing against the part that is copied already, so the same page is asked for again."""
 
 
-def is_among(fault: str, *texts: str) -> bool:
-    """Say whether a fault is one of these texts, before which a server may have named the holder."""
-    return fault.rpartition(": ")[2] in texts
+def fault_of(answer: DiskPage) -> DiskFault | None:
+    """Return why an answer has no page, if it has none. A later release's code counts as `OTHER`."""
+    if answer.code:
+        return DiskFault(answer.code) if answer.code in DiskFault else DiskFault.OTHER
+    if not answer.fault:
+        return None
+    text = answer.fault.rpartition(": ")[2]  # a server names the holder before the text
+    return next((one for one in DiskFault if one.text == text), DiskFault.OTHER)

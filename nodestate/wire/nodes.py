@@ -435,7 +435,7 @@ class DiskAsked(Record, frozen=True, kw_only=True):
     offset: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] = 0
     """With `Limit`: the byte of the page at which the answer begins."""
     limit: Annotated[int, msgspec.Meta(ge=0, lt=1 << 31)] = 0
-    """The most bytes to answer with; 0 for the whole page. An agent of 0.13.0 ignores it."""
+    """The most bytes to answer with; 0 for the whole page."""
 
 
 class DiskPage(Record, frozen=True, kw_only=True):
@@ -443,12 +443,14 @@ class DiskPage(Record, frozen=True, kw_only=True):
 
     page: str = ""
     fault: str = ""
+    code: str = ""
+    """The kind of `Fault`. A program acts on the code, and not on the text."""
     may_pass: bool = False
     """Whether it is worth asking again after a `Fault`."""
     size: int = 0
-    """For a slice, the bytes of the whole page; otherwise 0."""
+    """The bytes of the whole page."""
     checksum: int = 0
-    """For a slice, the CRC-32 of the whole page."""
+    """The CRC-32 of the whole page."""
     local_alloc_id: str = ""
     """The allocation that has the disk, if that allocation is on the asking node."""
 

@@ -13,10 +13,10 @@ import pytest
 
 from nodestate.agents.host import cleaning, disk_pages
 from nodestate.agents.host.disk_pages import Page, Piece
-from nodestate.agents.host.migration import LentDisks
+from nodestate.agents.host.lending import LentDisks
 from nodestate.errors import ResponseError, RpcError
 from nodestate.model.allocation import DesiredTransition, failure_text
-from nodestate.wire import disk_faults as faults
+from nodestate.wire.disk_faults import NO_DATA, DiskFault
 from nodestate.wire.nodes import DiskPage
 from tests.agents.assigned import ALLOCATION_ID
 from tests.agents.cluster import unreachable
@@ -26,12 +26,15 @@ MIGRATING = {"EphemeralDisk": {"Migrate": True}}
 THIRD_ID = ALLOCATION_ID.replace("1", "7")
 
 
-def fault(text, *, may_pass=False):
-    return DiskPage(fault=f"allocation 9 on node a: {text}", may_pass=may_pass)
+def fault(kind, *, may_pass=False):
+    """Return an answer with a code and a new wording; for a text, one as 0.14.0 sends it."""
+    code, text = (kind.value, "reworded") if kind in DiskFault else ("", kind)
+    text = f"allocation 9 on node a: {text}"
+    return DiskPage(fault=text, code=code, may_pass=may_pass)
 
 
-SILENT = fault(faults.SILENT, may_pass=True)
-LATE = fault(faults.LATE, may_pass=True)
+SILENT = fault(DiskFault.SILENT, may_pass=True)
+LATE = fault(DiskFault.LATE, may_pass=True)
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +46,12 @@ def no_syncs(monkeypatch):
 def page(number):
     piece = Piece(b"web/local/%d" % number, "file", 0o600, size=1, content=b"x")
     encoded = msgspec.msgpack.encode(Page([piece], 0, 0, is_last=number == 1))
-    return DiskPage(page=base64.b64encode(encoded).decode())
+    return whole(encoded)
+
+
+def whole(encoded):
+    content = base64.b64encode(encoded).decode()
+    return DiskPage(page=content, size=len(encoded), checksum=zlib.crc32(encoded))
 
 
 def place(node, id_=ALLOCATION_ID, previous_id=OTHER_ID):
@@ -87,11 +95,11 @@ def until(end_s, answer):
     [
         (until(0, SILENT), 0),
         (until(110, SILENT), 110),
-        (until(110, fault(faults.SILENT)), 110),  # lost work, at a server of 0.13.0
+        (until(110, fault(DiskFault.SILENT.text, may_pass=True)), 110),
         (until(300, unreachable()), 300),
         (until(200, LATE), 200),
-        (until(200, fault(faults.NOT_STOPPED, may_pass=True)), 200),
-        (until(200, fault(faults.NOT_KNOWN, may_pass=True)), 200),
+        (until(200, fault(DiskFault.NOT_STOPPED, may_pass=True)), 200),
+        (until(200, fault(DiskFault.NOT_KNOWN, may_pass=True)), 200),
         (until(7, fault("Input/output error")), 10),
         (lambda s: page(1) if s > 200 else LATE if 90 < s < 95 else SILENT, 200),
     ],
@@ -111,7 +119,12 @@ async def test_a_replacement_waits_for_the_whole_disk(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("answer", "start_s"), [(SILENT, 120), *((fault(x), 0) for x in faults.NO_DATA)]
+    ("answer", "start_s"),
+    [
+        (SILENT, 120),
+        (fault(DiskFault.NODE_GONE.text), 0),
+        *((fault(x), 0) for x in NO_DATA),
+    ],
 )
 @virtual
 async def test_a_replacement_starts_empty_if_the_data_cannot_come(
@@ -142,12 +155,18 @@ def assert_failed(node, root, cause):
     [
         (fault("'f': Permission denied", may_pass=True), 10, "'f': Permission denied"),
         (fault("x" * 2000), 10, "xxx"),
-        (DiskPage(page="AAAA"), 10, "a page cannot be read"),
+        (whole(b"xyz"), 10, "a page cannot be read"),
         (DiskPage(page="A"), 10, "base64"),
         (DiskPage(size=9, checksum=1), 10, "a page has changed"),
         (DiskPage(page=page(1).page, size=9, checksum=1), 10, "a page has changed"),
         (ResponseError(403, "Permission denied"), 10, "Permission denied"),
-        (LATE, 370, faults.LATE),
+        (LATE, 370, "reworded"),
+        (
+            DiskFault.OTHER.page(f"'f': {DiskFault.REMOVED.text}"),
+            10,
+            "has been removed",
+        ),
+        (DiskPage(fault=DiskFault.REMOVED.text, code="later"), 10, "has been removed"),
     ],
 )
 @virtual
@@ -160,21 +179,6 @@ async def test_any_other_failure_fails_the_allocation_before_any_task(
     await node.at(end_s + 2)
 
     assert_failed(node, tmp_path, cause)
-
-
-@virtual
-async def test_a_server_that_refuses_slices_is_asked_for_whole_pages(node, tmp_path):
-    async def previous_disk(node_id, secret_id, id_, number, offset=0, limit=0):
-        if offset or limit:
-            raise ResponseError(400, 'request body: found an unknown field "Limit"')
-        return page(number)
-
-    node.machine.folders.root = tmp_path
-    node.client.previous_disk = previous_disk
-    place(node)
-    await node.at(2)
-
-    assert last_word(node) == "Copied 2 bytes"
 
 
 @virtual
@@ -214,8 +218,8 @@ async def test_the_next_agent_runs_no_task_of_a_failed_copy(
 async def test_a_stop_in_mid_copy_that_is_heard_late_runs_no_task(
     node, tmp_path, end, restarts
 ):
-    # A server of 0.13.0 calls this fault final.
-    replace_from_elsewhere(node, tmp_path, lambda _: DiskPage(fault=faults.NOT_AWAITED))
+    answer = DiskFault.NOT_AWAITED.page(may_pass=True)
+    replace_from_elsewhere(node, tmp_path, lambda _: answer)
     await node.at(30)
     node.update(**end)
     if restarts:
@@ -352,7 +356,7 @@ async def leave(node, *, is_moved):
 async def test_a_disk_is_kept_for_as_long_as_the_servers_may_need_it(
     node, monkeypatch, pressure, needed_ids
 ):
-    """With `None`, the servers are of 0.13.0, and can only forget the allocation."""
+    """With `None`, the servers do not say what they need, and can only forget the allocation."""
 
     async def kept_at(second):
         await node.at(second)
@@ -402,7 +406,7 @@ async def test_only_data_that_is_gone_is_a_final_fault_of_the_sender(node, monke
     await node.at(4)
     lend = partial(node.agent._collector.lend, (ALLOCATION_ID,), ("web",), 0)
 
-    assert await lend() == DiskPage(fault=faults.REMOVED)
+    assert await lend() == DiskFault.REMOVED.page()
     monkeypatch.setattr(disk_pages, "_has_folder", lambda *_: True)
     assert (await lend()).may_pass
 
@@ -432,5 +436,5 @@ async def test_no_page_is_sent_while_a_task_may_still_write(node):
     await node.at(3)
 
     assert await node.agent._collector.lend((ALLOCATION_ID,), ("web",), 0) == DiskPage(
-        fault="it has not stopped", may_pass=True
+        fault="it has not stopped", code="not_stopped", may_pass=True
     )

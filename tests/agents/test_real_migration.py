@@ -199,10 +199,10 @@ async def test_a_copy_outlasts_a_crash_of_each_agent_and_a_forced_gc(tmp_path):
 
 @pytest.mark.release
 @pytest.mark.parametrize("are_servers_old", [False, True])
-async def test_a_disk_moves_from_and_to_an_agent_of_0_13_0(
+async def test_a_disk_moves_from_and_to_an_agent_of_0_14_0(
     tmp_path, monkeypatch, are_servers_old
 ):
-    unpack_release("925748f", old := tmp_path / "old")
+    unpack_release("0894f7b", old := tmp_path / "old")
     monkeypatch.chdir(tmp_path)  # `python -m` would find the checkout first
     text = (
         "head -c 700000 /dev/urandom >>local/f; truncate -s +3M local/f; echo end >>local/f;"
@@ -224,7 +224,7 @@ async def test_a_disk_moves_from_and_to_an_agent_of_0_13_0(
         third = await written_on(0)
 
         node = await site.client.nodes.read(identity(site, 0)[0])
-        assert node.attributes["nodestate.version"] == "0.13.0"
+        assert node.attributes["nodestate.version"] == "0.14.0"
         assert (len(second), len(third)) == (2 * len(first), 3 * len(first))
         assert second.startswith(first)
         assert third.startswith(second)

@@ -8,16 +8,17 @@ import structlog
 
 from nodestate.agents.agent import NodeAgent
 from nodestate.agents.host.allocation import HostAllocation
+from nodestate.agents.host.disk_pages import RemovedError, reason_of
 from nodestate.agents.host.drivers.interface import Driver
 from nodestate.agents.host.known_servers import KnownServers
+from nodestate.agents.host.lending import LentDisks
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
-from nodestate.agents.host.migration import LentDisks, reason_of
 from nodestate.agents.host.record_file import FOLDER
 from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.errors import RpcError
 from nodestate.model.allocation import RUN
-from nodestate.wire import disk_faults
+from nodestate.wire.disk_faults import DiskFault
 from nodestate.wire.nodes import DiskPage
 
 FINISHED_KEPT_MAX: Final = 50
@@ -224,18 +225,19 @@ class Collector:
     ) -> DiskPage:
         """Return a page of these allocations' disk for another node, and keep the disk for more."""
         if not all(id_ in self._agent.machines for id_ in ids):
-            return DiskPage(fault=disk_faults.NOT_KNOWN, may_pass=True)
+            return DiskFault.NOT_KNOWN.page(may_pass=True)
         if not all(map(self._has_ended, ids)):
-            return DiskPage(fault=disk_faults.NOT_STOPPED, may_pass=True)
+            return DiskFault.NOT_STOPPED.page(may_pass=True)
         self._lent.note_asked(ids)
         await self.until_removed(*ids)
         if self._faults.keys() & ids:
-            return DiskPage(fault=disk_faults.REMOVED_IN_PART)
+            return DiskFault.REMOVED_IN_PART.page()
         try:
             return await self._lent.page(ids, tasks, number, offset, limit)
+        except RemovedError:
+            return DiskFault.REMOVED.page()
         except (OSError, ValueError) as error:
-            fault = reason_of(error)
-            return DiskPage(fault=fault, may_pass=fault != disk_faults.REMOVED)
+            return DiskFault.OTHER.page(reason_of(error), may_pass=True)
 
     def is_lending(self) -> bool:
         """Say whether another node copies a disk from here, or is about to."""

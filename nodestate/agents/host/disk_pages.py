@@ -31,10 +31,12 @@ from nodestate.agents.host.tree import (
 )
 from nodestate.errors import system_reason
 from nodestate.system.portable import sync_all, sync_directory
-from nodestate.wire.disk_faults import REMOVED
+from nodestate.wire.disk_faults import DiskFault
 
 PAGE_BYTES: Final = 512 << 10
 """A page ends once it has this size, so it stays below twice that."""
+SLICE_BYTES_MAX: Final = 2 << 20
+"""More than any page has."""
 ENTRY_BYTES: Final = 2048
 """What an entry counts besides its path and content. This bounds the files that a page syncs."""
 DEPTH_MAX: Final = 256
@@ -51,6 +53,10 @@ _PRIVATE: Final = Access(0o700)
 
 Parts = tuple[str, ...]
 Kind = Literal["directory", "file", "link", "left out"]
+
+
+class RemovedError(OSError):
+    """No folder of the disk is left."""
 
 
 class Piece(msgspec.Struct, frozen=True):
@@ -82,6 +88,10 @@ class Page(msgspec.Struct, frozen=True):
     before: int
     after: int
     is_last: bool
+
+
+def reason_of(error: Exception) -> str:
+    return system_reason(error) if isinstance(error, OSError) else str(error)
 
 
 def disk_folders(tasks: Sequence[str]) -> list[Parts]:
@@ -219,7 +229,7 @@ class DiskReader:
                     yield from _walk(Tree(allocation), folder)
                     break
         if is_gone:
-            raise OSError(REMOVED)
+            raise RemovedError(DiskFault.REMOVED.text)
 
     def _read_piece(self, outer: int, found: _Found, offset: int, length: int) -> Piece:
         _, parts, status, kind, _ = found

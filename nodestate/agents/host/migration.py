@@ -1,21 +1,19 @@
 """Copies a disk with `migrate = true` from the node of an allocation's predecessor.
 
 The replacement's agent asks a server for one page after another (`fetch_disk`). The server passes
-each request on to the old node's agent (`LentDisks`), so no node connects to another.
+each request on to the old node's agent (`lending`), so no node connects to another.
 """
 
-import asyncio
 import base64
 import math
 import zlib
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from nodestate.agents import tasks
-from nodestate.agents.host.disk_pages import DiskReader, DiskWriter
+from nodestate.agents.host.disk_pages import SLICE_BYTES_MAX, DiskWriter, reason_of
 from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.recorder import RETRY_S, Recorder
 from nodestate.agents.host.threads import Threads
@@ -23,10 +21,15 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock
-from nodestate.errors import NodestateError, is_temporary, system_reason
+from nodestate.errors import NodestateError, is_temporary
 from nodestate.model.allocation import STARTS_EMPTY
-from nodestate.wire import disk_faults
-from nodestate.wire.disk_faults import SILENCE_S_MAX, is_among
+from nodestate.wire.disk_faults import (
+    DELAYS,
+    NO_DATA,
+    SILENCE_S_MAX,
+    DiskFault,
+    fault_of,
+)
 from nodestate.wire.nodes import DiskPage
 
 TRIES_MAX: Final = 3
@@ -36,23 +39,14 @@ DELAY_S_MAX: Final = 120.0
 """How long one try waits for the next bytes from a node that is alive. Time without a server does
 not count: no allocation would start then anyway."""
 SLICE_BYTES_MIN: Final = 4 << 10
-SLICE_BYTES_MAX: Final = 2 << 20
-"""More than any page has."""
 QUEUED_S: Final = 0.5
 """How much longer than the fastest answer an answer should take. That is how long a slow link's
 queue gets, in which the signs of life of both agents wait too."""
 ANSWER_S_MAX: Final = 1.5
 """The most time that an answer should take. Even the fastest may have waited behind other copies."""
-NEEDED_S_MAX: Final = 3.0
-"""How long the old node's agent waits to be told which disks it must keep."""
-IDLE_S_MAX: Final = 20.0
-"""How long an agent that is told to stop waits for the next request of a disk."""
-LAST_PAGE_S: Final = 2.0
-"""The time that such an agent allows for the last page to arrive."""
 EVENT: Final = "Disk Migration"
 
-# Neither `READERS` nor `WRITERS`: a drain's many copies must not hold up the agent's own work.
-_SENDER: Final = Threads("send", 1)
+# Not `WRITERS`: a drain's many copies must not hold up the agent's own work.
 _RECEIVERS: Final = Threads("receive", 4)
 
 
@@ -68,16 +62,11 @@ class _OnThisNodeError(Exception):
         self.holder_id = holder_id
 
 
-def reason_of(error: Exception) -> str:
-    return system_reason(error) if isinstance(error, OSError) else str(error)
-
-
 class Pages:
     """Gets the pages of the disk that one allocation takes over, in slices that suit the link.
 
     Whole pages of many copies would fill a slow link for longer than a server waits. So the slices
-    begin small, and grow only while the answers come quickly. Only whole pages come from a server
-    or an agent of 0.13.0.
+    begin small, and grow only while the answers come quickly.
     """
 
     def __init__(
@@ -100,8 +89,6 @@ class Pages:
         while True:
             answer = await self._next_slice(number, len(page))
             content = base64.b64decode(answer.page)
-            if not answer.size:
-                return content
             page += content
             if not content or len(page) >= min(answer.size, SLICE_BYTES_MAX):
                 break
@@ -122,25 +109,25 @@ class Pages:
                 give_up_s = silence_ends_s = math.inf
                 await self._clock.sleep(RETRY_S)
                 continue
-            fault, now_s = answer.fault, self._clock.monotonic_s()
-            if is_among(fault, *disk_faults.NO_DATA) and not answer.may_pass:
-                raise _NoDataError(fault)
-            if not is_among(fault, *disk_faults.DELAYS):
+            fault, now_s = fault_of(answer), self._clock.monotonic_s()
+            if fault in NO_DATA and not answer.may_pass:
+                raise _NoDataError(answer.fault)
+            if fault not in DELAYS:
                 break
             give_up_s = min(give_up_s, now_s + DELAY_S_MAX)
-            if is_among(fault, disk_faults.SILENT):
+            if fault is DiskFault.SILENT:
                 silence_ends_s = min(silence_ends_s, now_s + SILENCE_S_MAX)
                 if now_s >= silence_ends_s:
-                    raise _NoDataError(fault)
+                    raise _NoDataError(answer.fault)
             elif now_s >= give_up_s:
-                raise ValueError(fault)
+                raise ValueError(answer.fault)
             else:
                 silence_ends_s = math.inf
             await self._clock.sleep(RETRY_S)
         if answer.local_alloc_id:
             raise _OnThisNodeError(answer.local_alloc_id)
         if fault:
-            raise ValueError(fault)
+            raise ValueError(answer.fault)
         return answer
 
     async def _ask(self, link: HttpLink, number: int, offset: int) -> DiskPage:
@@ -232,93 +219,3 @@ async def _try_once(
             f"first {writer.first_left_out}"
         )
     return text
-
-
-@dataclass
-class _Loan:
-    """What other nodes have asked of one finished allocation's disk."""
-
-    active_s: float
-    """When a page was last asked for; before that, when the allocation was found to have ended."""
-    is_asked: bool = False
-    is_needed: bool = True
-    reader: DiskReader | None = None
-
-
-class LentDisks:
-    """The disks of finished allocations, as far as other nodes may still copy them.
-
-    A disk is needed until the servers say otherwise. This node cannot tell: even after the last
-    page, the replacement may fail before its start, and the next one may come an hour later.
-    """
-
-    def __init__(
-        self,
-        root: Path,
-        ask_needed: Callable[[], Awaitable[Collection[str]]],
-        clock: Clock,
-    ) -> None:
-        self._root = root
-        self._ask_needed = ask_needed
-        self._clock = clock
-        self._loans: dict[str, _Loan] = {}
-
-    def _loan(self, id_: str) -> _Loan:
-        return self._loans.setdefault(id_, _Loan(self._clock.monotonic_s()))
-
-    def is_needed(self, id_: str) -> bool:
-        return self._loan(id_).is_needed
-
-    async def review(self, ids: Collection[str]) -> None:
-        """Ask the servers which of these finished allocations' disks are still needed."""
-        if not any(map(self.is_needed, ids)):
-            return
-        with suppress(NodestateError, TimeoutError):  # servers of 0.13.0 answer 404
-            async with asyncio.timeout(NEEDED_S_MAX):
-                needed_ids = set(await self._ask_needed())
-            for id_ in self._loans.keys() & ids:
-                self._loans[id_].is_needed = id_ in needed_ids
-
-    def asked_ids(self) -> set[str]:
-        return {id_ for id_, loan in self._loans.items() if loan.is_asked}
-
-    def is_busy(self, id_: str, *, was_moved: bool) -> bool:
-        """Say whether a copy of a finished allocation's disk is under way, or about to begin."""
-        loan = self._loan(id_)
-        idle_s = self._clock.monotonic_s() - loan.active_s
-        if loan.reader and loan.reader.has_ended:
-            return idle_s < LAST_PAGE_S
-        return (loan.is_asked or was_moved) and idle_s < IDLE_S_MAX
-
-    def note_asked(self, ids: Sequence[str]) -> None:
-        for loan in map(self._loan, ids):
-            loan.is_asked = loan.is_needed = True
-            loan.active_s = self._clock.monotonic_s()
-
-    def forget(self, id_: str) -> None:
-        self._loans.pop(id_, None)
-
-    async def page(
-        self,
-        ids: Sequence[str],
-        task_names: Sequence[str],
-        number: int,
-        offset: int,
-        limit: int,
-    ) -> DiskPage:
-        """Return a slice of a page; the whole page if `limit` is 0.
-
-        A call that is cancelled still prepares the page for the next.
-        """
-        directories = [self._root / one for one in ids]
-        reader = self._loan(ids[-1]).reader
-        if not (reader and reader.is_for(directories, task_names)):
-            reader = DiskReader(directories, task_names)
-        for id_ in ids:
-            self._loan(id_).reader = reader
-        if not limit:
-            whole = await _SENDER.run(reader.slice, number, 0, SLICE_BYTES_MAX)
-            return DiskPage(page=base64.b64encode(whole.content).decode())
-        content, size, checksum = await _SENDER.run(reader.slice, number, offset, limit)
-        encoded = base64.b64encode(content).decode()
-        return DiskPage(page=encoded, size=size, checksum=checksum)

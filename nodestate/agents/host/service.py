@@ -21,12 +21,13 @@ from nodestate.agents.host.drivers.interface import Driver, Fingerprint
 from nodestate.agents.host.health.conditions import Conditions
 from nodestate.agents.host.health.node_checks import NodeCheck, twin_check
 from nodestate.agents.host.known_servers import Connect, KnownServers
+from nodestate.agents.host.lending import LentDisks
 from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.lifecycle.steps import ending_wait_s_max, is_ending
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
-from nodestate.agents.host.migration import LentDisks, Pages, fetch_disk
+from nodestate.agents.host.migration import Pages, fetch_disk
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.record_file import RecordFile, recorded_ids
 from nodestate.agents.host.recorder import RETRY_S, SAVE_S_MAX, Recorder, now_on

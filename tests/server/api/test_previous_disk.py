@@ -9,7 +9,7 @@ from nodestate.model.allocation import STARTS_EMPTY, DesiredTransition
 from nodestate.model.command import SERVER, MissHeartbeats
 from nodestate.model.node_id import node_key
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
-from nodestate.wire.disk_faults import LATE
+from nodestate.wire.disk_faults import DiskFault
 from tests.build import OWN_AGENT, group_body
 from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.server.api.working import add_node, schedule, submit
@@ -153,7 +153,9 @@ async def run_and_lose(api):
 
 async def verdict(api):
     answer = (await ask(api, OTHER_ID)).json
-    return answer["Fault"].partition(": ")[2], answer["MayPass"]
+    text = answer["Fault"].partition(": ")[2]
+    assert DiskFault(answer["Code"]).text in (text, "")
+    return text, answer["MayPass"]
 
 
 @pytest.mark.parametrize("status", ["complete", "lost", "unknown"])
@@ -195,7 +197,7 @@ async def test_a_node_that_is_alive_is_not_silent_however_late_its_page_is(api, 
     await run_and_move(api)
     api.clock.pause(3600)
 
-    assert await verdict(api) == (LATE, True)
+    assert await verdict(api) == (DiskFault.LATE.text, True)
 
 
 @pytest.mark.parametrize("is_outgoing", [False, True])
@@ -214,21 +216,14 @@ async def test_a_predecessor_that_runs_is_waited_for_unless_it_waits_for_its_rep
     assert await verdict(api) == ("it has not stopped", not is_outgoing)
 
 
-@pytest.mark.parametrize(
-    ("fault", "may_pass"),
-    [
-        ("Permission denied", True),
-        ("its data has been removed", False),
-        ("its data has been removed in part", False),
-    ],
-)
-async def test_an_old_agents_fault_is_final_only_if_the_data_is_gone(
-    api, agents, fault, may_pass
-):
-    agents.reply = {"Fault": fault}
+@pytest.mark.parametrize("code", ["", "removed"])
+async def test_the_old_agents_verdict_is_passed_on_whatever_its_text(api, agents, code):
+    agents.reply = {"Fault": "reworded", "Code": code}
     await run_and_move(api)
 
-    assert await verdict(api) == (fault, may_pass)
+    answer = (await ask(api, OTHER_ID)).json
+
+    assert (answer["Code"], answer["MayPass"]) == (code, False)
 
 
 async def test_an_error_of_the_old_agent_may_pass(api, agents):
@@ -245,7 +240,7 @@ async def test_a_slice_is_asked_for_and_passed_on(api, agents):
     answer = await ask(api, OTHER_ID, Page=2, Offset=6, Limit=3, OfALaterAgent=1)
 
     assert agents.body.items() >= {"Page": 2, "Offset": 6, "Limit": 3}.items()
-    rest = {"Fault": "", "MayPass": False, "LocalAllocID": ""}
+    rest = {"Fault": "", "Code": "", "MayPass": False, "LocalAllocID": ""}
     assert answer.json == agents.reply | rest
 
 

@@ -27,7 +27,7 @@ from nodestate.server.calls.authorization import make_fresh
 from nodestate.server.calls.caller import Backend
 from nodestate.server.calls.permissions import NODE_SECRET
 from nodestate.server.calls.problems import refused
-from nodestate.wire import disk_faults
+from nodestate.wire.disk_faults import SILENCE_S_MAX, DiskFault
 from nodestate.wire.nodes import DiskAsked, DiskPage, NeededDisks, NeededDisksAsked
 from nodestate.wire.problems import ProblemError
 
@@ -47,7 +47,7 @@ async def read_previous_disk(call: HttpCall) -> Reply:
         raise ProblemError(NOT_ON_NODE)
     if not (tasks := awaited_tasks(state, own)):
         # This answer may overtake the allocation's stop, and must start no task.
-        page = DiskPage(fault=disk_faults.NOT_AWAITED, may_pass=True)
+        page = DiskFault.NOT_AWAITED.page(may_pass=True)
     elif holders := disk_holders(state, own):
         old = holders[-1]
         page = await _ask_old_node(call.backend, holders, tasks, sent)
@@ -57,7 +57,7 @@ async def read_previous_disk(call: HttpCall) -> Reply:
         local_id = old.id if old.node_key == own.node_key else ""
         page = replace(page, local_alloc_id=local_id)
     else:
-        page = DiskPage(fault=disk_faults.NONE_HAS_RUN)
+        page = DiskFault.NONE_HAS_RUN.page()
     return call.json(page, headers=NO_STORE)
 
 
@@ -75,21 +75,17 @@ async def _state_for_agent(call: HttpCall, secret_id: str) -> State:
 async def _ask_old_node(
     backend: Backend, holders: list[Allocation], tasks: list[str], sent: DiskAsked
 ) -> DiskPage:
-    """Return the page, or the old node's fault. An error status would blame this server.
-
-    A fault has `may_pass` unless the data cannot come: without it, an agent of 0.13.0 starts its
-    tasks on an empty disk at once.
-    """
+    """Return the page, or the old node's fault. An error status would blame this server."""
     old = holders[-1]
     node = backend.view.state().node(old.node_key)
     if node is None or backend.agents is None:
-        return DiskPage(fault=disk_faults.NODE_GONE)
+        return DiskFault.NODE_GONE.page()
     if DISK_MIGRATION not in features_of(node.attributes):
-        return DiskPage(fault=disk_faults.CANNOT_SEND)
+        return DiskFault.CANNOT_SEND.page()
     if old.is_outgoing:
-        return DiskPage(fault=disk_faults.NOT_STOPPED)
+        return DiskFault.NOT_STOPPED.page()
     if not old.is_terminal:  # it is `unknown`, or its node has just reconnected
-        return _delay(backend, old, disk_faults.NOT_STOPPED)
+        return _delay(backend, old, DiskFault.NOT_STOPPED)
     body = {
         "AllocIDs": [one.id for one in holders],
         "Tasks": tasks,
@@ -102,24 +98,22 @@ async def _ask_old_node(
             reply = await backend.agents.call(old.node_key, "FileSystem.DiskPage", body)
         page = msgspec.convert(reply, DiskPage)
     except (RpcError, msgspec.ValidationError) as error:
-        return DiskPage(fault=str(error), may_pass=True)
+        return DiskFault.OTHER.page(str(error), may_pass=True)
     except NodestateError, ConnectionError, TimeoutError:
-        return _delay(backend, old, disk_faults.LATE)
-    # An agent of 0.13.0 calls every fault of its files final.
-    is_final = page.fault in ("", disk_faults.REMOVED, disk_faults.REMOVED_IN_PART)
-    return replace(page, may_pass=not is_final)
+        return _delay(backend, old, DiskFault.LATE)
+    return page
 
 
-def _delay(backend: Backend, old: Allocation, if_alive: str) -> DiskPage:
+def _delay(backend: Backend, old: Allocation, if_alive: DiskFault) -> DiskPage:
     """Return the fault for a page that does not come now: the node's silence, or else `if_alive`."""
     node = backend.view.state().node(old.node_key)
     if node is None:
-        return DiskPage(fault=disk_faults.NODE_GONE)
+        return DiskFault.NODE_GONE.page()
     if not (node.is_silent or node.is_unreachable):
-        return DiskPage(fault=if_alive, may_pass=True)
-    if _silent_s(backend, node) < disk_faults.SILENCE_S_MAX:
-        return DiskPage(fault=disk_faults.SILENT, may_pass=True)
-    return DiskPage(fault=disk_faults.LONG_SILENT)
+        return if_alive.page(may_pass=True)
+    if _silent_s(backend, node) < SILENCE_S_MAX:
+        return DiskFault.SILENT.page(may_pass=True)
+    return DiskFault.LONG_SILENT.page()
 
 
 def _silent_s(backend: Backend, node: Node) -> float:
