@@ -36,6 +36,8 @@ class DiskFault(StrEnum):
     LATE = "late", "the node is alive, but its agent has sent no page in time"
     NOT_KNOWN = "not_known", "the agent does not know it"
     NOT_AWAITED = "not_awaited", "the allocation waits for no disk"
+    HANDED_OVER = "handed_over"
+    """The disk went to `taker_id`, and a restore has made the servers forget that."""
     OTHER = "other"
     """A failure that leaves the data where it is, such as an unreadable file."""
 

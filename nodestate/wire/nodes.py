@@ -453,6 +453,10 @@ class DiskPage(Record, frozen=True, kw_only=True):
     """The CRC-32 of the whole page."""
     local_alloc_id: str = ""
     """The allocation that has the disk, if that allocation is on the asking node."""
+    taker_id: str = ""
+    """With the code `handed_over`: the allocation that has copied the disk."""
+    earlier_ids: tuple[str, ...] = ()
+    """With the disk's last bytes: the allocations that the disk comes from, the latest first."""
 
 
 class NeededDisksAsked(Record, frozen=True, kw_only=True):

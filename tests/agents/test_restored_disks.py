@@ -105,6 +105,35 @@ async def test_after_a_restore_a_sticky_disk_is_reused_only_once_its_last_user_e
     assert writers(node, heir)[:2] == [FIRST, SECOND]
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize("how", ["", "restart"])
+@pytest.mark.parametrize("later_name", ["db.grp[0]", "other.grp[0]"])
+@virtual
+async def test_a_restored_allocation_waits_until_a_forgotten_one_has_left_its_volume(
+    node, later_name, how
+):
+    async def run(id_, name):
+        volumes = {"data": {"Type": "host", "Source": "data"}}
+        fields = {"Name": name}
+        node.add("service", task("stop_s=4"), id_=id_, fields=fields, Volumes=volumes)
+        await asyncio.sleep(2)
+
+    await run(FIRST, "db.grp[0]")
+    snapshot = save(node)
+    node.stop()
+    await asyncio.sleep(6)
+    await run(SECOND, later_name)
+    await erase(node, FIRST)
+    restore(node, snapshot)
+    await asyncio.sleep(0.5)
+    interrupt(node, how)
+    for _ in range(20):
+        await asyncio.sleep(0.5)
+        assert len(node.machine.alive()) <= 1
+
+    assert [one.allocation_id for one in node.machine.alive()] == [FIRST]
+
+
 @virtual
 async def test_after_a_restore_a_sticky_disks_data_is_passed_on_despite_a_poststop_task(
     node,

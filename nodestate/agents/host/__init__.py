@@ -5,7 +5,7 @@
 - `cleaning`: stops strays, and removes finished allocations;
 - `lineage`: which allocation replaces which, and so where a sticky disk is;
 - `migration`: copies a sticky disk from another node; `lending`: sends one; `disk_pages`: reads and
-  writes its files;
+  writes its files; `handovers`: keeps the copy that a disk has left behind from being used;
 - `machine`: the interface through which the agent uses its machine; `local`: the real machine;
 - `lifecycle`: an allocation's record, and what the allocation does next, as pure functions;
 - `allocation`, `task_runner`: carry those steps out; `recorder`, `record_file`: save the record;

@@ -19,6 +19,7 @@ from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.cleaning import Collector
 from nodestate.agents.host.drivers.commands import relay_command
 from nodestate.agents.host.files import LOGS, AllocationFiles, MissingFileError
+from nodestate.agents.host.handovers import Heirs
 from nodestate.agents.host.metadata import Metadata
 from nodestate.agents.host.threads import Threads
 from nodestate.agents.host.usage import measure_host
@@ -69,6 +70,8 @@ class _Asked(Record, frozen=True, kw_only=True):
     cmd: tuple[str, ...] = ()
     tty: bool = False
     alloc_ids: tuple[str, ...] = ()
+    heir_ids: tuple[str, ...] = ()
+    heir_node: str = ""
     tasks: tuple[str, ...] = ()
     page: int = 0
 
@@ -186,7 +189,12 @@ class Calls:
                 return {"Info": await _read(asked, files.describe, asked.path)}
             case "FileSystem.DiskPage":
                 page = await self._collector.lend(
-                    asked.alloc_ids, asked.tasks, asked.page, asked.offset, asked.limit
+                    asked.alloc_ids,
+                    asked.tasks,
+                    asked.page,
+                    asked.offset,
+                    asked.limit,
+                    Heirs(asked.heir_ids, asked.heir_node),
                 )
                 return dict(msgspec.to_builtins(page))
             case _:

@@ -1,31 +1,35 @@
 """Cleans up the machine: stops runs that no allocation owns, and removes finished allocations."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final
 
 import structlog
+from msgspec.structs import replace
 
 from nodestate.agents.agent import NodeAgent
 from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.disk_pages import RemovedError, reason_of
 from nodestate.agents.host.drivers.interface import Driver
+from nodestate.agents.host.handovers import HandedOverError, Handovers, Heirs
 from nodestate.agents.host.known_servers import KnownServers
 from nodestate.agents.host.lending import LentDisks
-from nodestate.agents.host.lineage import Lineage
+from nodestate.agents.host.lineage import ANCESTORS_KEPT_MAX, Lineage
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.record_file import FOLDER
 from nodestate.agents.host.threads import READERS, WRITERS
+from nodestate.clock import Clock
 from nodestate.errors import RpcError
 from nodestate.model.allocation import RUN
+from nodestate.model.text import NANOSECONDS
 from nodestate.wire.disk_faults import DiskFault
 from nodestate.wire.nodes import DiskPage
 
 FINISHED_KEPT_MAX: Final = 50
 """How many finished allocations keep their records and directories, and so their logs."""
-ANCESTORS_KEPT_MAX: Final = 50
-"""How many records of earlier allocations are kept for each sticky disk. If a snapshot restore
-brings back such an allocation, the records lead from it to the disk."""
+UNDONE_KEPT_NS: Final = 7 * 24 * 3600 * NANOSECONDS
+"""How long an operator has to go on with a `migrate` disk that a restore has left behind. For as
+long, the record of a handover is kept."""
 STRAYS_WAIT_S_MAX: Final = 60.0
 """How long a new allocation waits at most for strays of other allocations to stop. They may hold
 its ports."""
@@ -126,8 +130,11 @@ class Collector:
         running: Mapping[str, object],
         known_servers: KnownServers,
         lent: LentDisks,
+        clock: Clock,
     ) -> None:
         self._lent = lent
+        self._handovers = Handovers(allocations, machine.folders)
+        self._clock = clock
         self._machine = machine
         self._agent = agent
         self._allocations = allocations
@@ -165,9 +172,14 @@ class Collector:
         finished = self._finished(found, by_age=forgotten)
         known = [id_ for id_ in finished if id_ in disks or id_ not in forgotten]
         removed = set(finished).difference(known[-FINISHED_KEPT_MAX:])
-        links = {
+        handed = {
+            id_
+            for id_, one in self._allocations.items()
+            if one.record.taker and self._is_recent(one.record.finished_ns)
+        }
+        links = handed | {
             ancestor
-            for id_ in disks - removed
+            for id_ in (disks - removed) | handed
             for ancestor in lineage.ancestors(id_)[:ANCESTORS_KEPT_MAX]
         }
         for id_ in finished:
@@ -222,22 +234,47 @@ class Collector:
         number: int,
         offset: int = 0,
         limit: int = 0,
+        heirs: Heirs = Heirs(),  # noqa: B008  it cannot change
     ) -> DiskPage:
         """Return a page of these allocations' disk for another node, and keep the disk for more."""
-        if not all(id_ in self._agent.machines for id_ in ids):
+        works = self._agent.machines
+        if not all(id_ in works for id_ in ids):
             return DiskFault.NOT_KNOWN.page(may_pass=True)
-        if not all(map(self._has_ended, ids)):
+        # After a restore, the disk may be with a successor that the servers have forgotten.
+        lineage = Lineage(self._allocations, works)
+        later = [one for one in lineage.later_sources(ids[-1]) if one not in ids]
+        sources = [*ids, *later]
+        if not all(map(self._has_ended, sources)):
             return DiskFault.NOT_STOPPED.page(may_pass=True)
         self._lent.note_asked(ids)
-        await self.until_removed(*ids)
-        if self._faults.keys() & ids:
-            return DiskFault.REMOVED_IN_PART.page()
+        await self.until_removed(*sources)
+        latest_id = lineage.latest(reversed(sources))
         try:
-            return await self._lent.page(ids, tasks, number, offset, limit)
+            sources = await self._handovers.usable(sources, latest_id, heirs)
+            if self._faults.keys() & sources:
+                return DiskFault.REMOVED_IN_PART.page()
+            page = await self._lent.page(sources, tasks, number, offset, limit)
+        except HandedOverError as error:
+            refusal = DiskFault.HANDED_OVER.page(str(error))
+            return replace(refusal, taker_id=error.taker_id)
         except RemovedError:
             return DiskFault.REMOVED.page()
         except (OSError, ValueError) as error:
             return DiskFault.OTHER.page(reason_of(error), may_pass=True)
+        if not self._lent.is_sent(sources[-1]):
+            return page
+        await self._handovers.record(sources, heirs)
+        return replace(page, earlier_ids=lineage.earlier_ids(latest_id))
+
+    async def usable(self, sources: Sequence[str], latest_id: str) -> list[str]:
+        """Return the sources that an allocation here may inherit, or raise `HandedOverError`."""
+        await self.until_removed(*sources)
+        try:
+            return await self._handovers.usable(sources, latest_id)
+        except HandedOverError:
+            # The servers need the old copy again, although they had once said otherwise.
+            self._lent.note_asked([x for x in sources if self._handovers.taker_of(x)])
+            raise
 
     def is_lending(self) -> bool:
         """Say whether another node copies a disk from here, or is about to."""
@@ -303,8 +340,16 @@ class Collector:
         for id_ in related.intersection(works) - self._replaced_ids():
             if works[id_].is_over and works[id_].assignment.desired_status == RUN:
                 claimed.update(forgotten.intersection(lineage.disk_sources(id_)))
-        claimed.update(filter(self._lent.is_needed, self._lendable()))
+        for id_ in filter(self._lent.is_needed, self._lendable()):
+            claimed.update([id_], forgotten.intersection(lineage.later_sources(id_)))
+        for id_ in forgotten:
+            record = self._allocations[id_].record
+            if record.migrates and self._is_recent(record.abandoned_ns):
+                claimed.add(id_)
         return claimed
+
+    def _is_recent(self, at_ns: int) -> bool:
+        return at_ns > 0 and self._clock.now_ns() < at_ns + UNDONE_KEPT_NS
 
     def _lendable(self) -> set[str]:
         """Return the finished allocations whose disks another node may want.

@@ -84,6 +84,11 @@ class LentDisks:
             return idle_s < LAST_PAGE_S
         return (loan.is_asked or was_moved) and idle_s < IDLE_S_MAX
 
+    def is_sent(self, id_: str) -> bool:
+        """Say whether the slice that was read last ends the disk."""
+        reader = self._loan(id_).reader
+        return reader is not None and reader.has_ended
+
     def note_asked(self, ids: Sequence[str]) -> None:
         for loan in map(self._loan, ids):
             loan.is_asked = loan.is_needed = True

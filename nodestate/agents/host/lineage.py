@@ -1,14 +1,19 @@
 """Traces which allocations on this node replace which, to find where a sticky disk may be.
 
-Only `previous_allocation` relates allocations. A name does not: a job that was purged and
-submitted again has the same names, and must not get the old data.
+Only `previous_allocation` and the copies of a disk relate allocations. A name does not: a job that
+was purged and submitted again has the same names, and must not get the old data.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from typing import Final
 
 from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.work import Work
+
+ANCESTORS_KEPT_MAX: Final = 50
+"""How many earlier allocations are remembered for each sticky disk. If a snapshot restore brings
+back such an allocation, the records lead from it to the disk."""
 
 
 class Lineage:
@@ -28,9 +33,21 @@ class Lineage:
             for id_, one in known.items()
             if one.assignment.previous_allocation
         }
+        self._jobs = {
+            id_: (one.assignment.namespace, one.assignment.job_id)
+            for known in (listed, self._records)
+            for id_, one in known.items()
+        }
         self._next: defaultdict[str, list[str]] = defaultdict(list)
         for id_, previous_id in self._previous.items():
             self._next[previous_id].append(id_)
+        # A copy links only forward, to find a disk that has come back after a restore. A link
+        # backward would lead an ordinary move to the old copy that the disk has left here.
+        for id_, record in self._records.items():
+            for earlier_id in record.earlier_ids:
+                self._next[earlier_id].append(id_)
+            if record.taker:
+                self._next[id_].append(record.taker.id)
 
     def ancestors(self, id_: str) -> list[str]:
         """Return the allocation's predecessor, then the predecessor of that, and so on."""
@@ -63,16 +80,49 @@ class Lineage:
         line = [id_, *self.ancestors(id_)]
         seen = set(line)
         for ancestor in line:
-            branch = [ancestor]
-            for one in branch:
-                successors = [x for x in self._next[one] if x not in seen]
-                seen.update(successors)
-                branch.extend(successors)
+            branch = self._branch(ancestor, seen)
             if self._started_ns(ancestor) <= started_ns:
                 branch.remove(ancestor)
             branch.sort(key=self._started_ns)
-            sources += filter(self.is_sticky, reversed(branch))
+            sources += self._disks_for(id_, reversed(branch))
         return sources
+
+    def later_sources(self, id_: str) -> list[str]:
+        """Return those `disk_sources` that have started after the allocation itself."""
+        started_ns = self._started_ns(id_)
+        return [x for x in self.disk_sources(id_) if self._started_ns(x) > started_ns]
+
+    def copy_for(self, id_: str, taker_id: str) -> str:
+        """Return who on this node has the disk that `taker_id` took, for `id_` to go on with."""
+        branch = self._disks_for(id_, self._branch(taker_id, {id_, taker_id}))
+        return self.latest(one for one in branch if self._started_ns(one))
+
+    def latest(self, ids: Iterable[str]) -> str:
+        """Return the allocation that has started last; `""` if `ids` is empty."""
+        return max(ids, key=self._started_ns, default="")
+
+    def earlier_ids(self, id_: str) -> tuple[str, ...]:
+        """Return the allocation and those that its disk comes from, on any node."""
+        ids: dict[str, None] = {}
+        for one in (id_, *self.ancestors(id_)):
+            earlier = self._records[one].earlier_ids if one in self._records else ()
+            ids |= dict.fromkeys((one, *earlier))
+        return tuple(ids)[:ANCESTORS_KEPT_MAX]
+
+    def _branch(self, id_: str, seen: set[str]) -> list[str]:
+        """Return the allocation and its successors that are not in `seen`, and add those there."""
+        branch = [id_]
+        for one in branch:
+            for successor in self._next[one]:
+                if successor not in seen:
+                    seen.add(successor)
+                    branch.append(successor)
+        return branch
+
+    def _disks_for(self, id_: str, ids: Iterable[str]) -> list[str]:
+        # Some links are another node's word, which must not open the disk of another job.
+        job = self._jobs.get(id_)
+        return [one for one in ids if self.is_sticky(one) and self._jobs[one] == job]
 
     def is_sticky(self, id_: str) -> bool:
         return id_ in self._records and self._records[id_].is_sticky

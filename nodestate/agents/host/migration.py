@@ -12,9 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from nodestate.agents import tasks
 from nodestate.agents.host.disk_pages import SLICE_BYTES_MAX, DiskWriter, reason_of
+from nodestate.agents.host.handovers import HandedOverError
 from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.lineage import ANCESTORS_KEPT_MAX
 from nodestate.agents.host.recorder import RETRY_S, Recorder
 from nodestate.agents.host.threads import Threads
 from nodestate.agents.identities import Identity
@@ -45,6 +49,7 @@ queue gets, in which the signs of life of both agents wait too."""
 ANSWER_S_MAX: Final = 1.5
 """The most time that an answer should take. Even the fastest may have waited behind other copies."""
 EVENT: Final = "Disk Migration"
+NOT_COPIED: Final = "The previous allocation's disk was not copied: "
 
 # Not `WRITERS`: a drain's many copies must not hold up the agent's own work.
 _RECEIVERS: Final = Threads("receive", 4)
@@ -75,13 +80,18 @@ class Pages:
         node: Identity,
         allocation_id: str,
         clock: Clock,
+        copy_here: Callable[[str], str],
     ) -> None:
+        self._copy_here = copy_here
+        """Returns the allocation on this node, if any, that has the disk which a given one took."""
         self._servers = servers
         self._node = node
         self._allocation_id = allocation_id
         self._clock = clock
         self._limit = SLICE_BYTES_MIN
         self._fastest_s = math.inf
+        self.earlier_ids: tuple[str, ...] = ()
+        """The allocations that the disk comes from, once its last page is read."""
 
     async def read(self, number: int) -> bytes:
         """Return an encoded page. `ValueError` and `NodestateError` mean that this try has failed."""
@@ -94,6 +104,7 @@ class Pages:
                 break
         if zlib.crc32(page) != answer.checksum:
             raise ValueError("a page has changed during the copy")
+        self.earlier_ids = answer.earlier_ids[:ANCESTORS_KEPT_MAX]
         return page
 
     async def _next_slice(self, number: int, offset: int) -> DiskPage:
@@ -124,6 +135,10 @@ class Pages:
             else:
                 silence_ends_s = math.inf
             await self._clock.sleep(RETRY_S)
+        if fault is DiskFault.HANDED_OVER:
+            if holder_id := self._copy_here(answer.taker_id):
+                raise _OnThisNodeError(holder_id)
+            raise HandedOverError(answer.fault, answer.taker_id)
         if answer.local_alloc_id:
             raise _OnThisNodeError(answer.local_alloc_id)
         if fault:
@@ -150,6 +165,17 @@ class Pages:
         return answer
 
 
+def note(recorder: Recorder, text: str, *, fails: bool = False) -> None:
+    """Add an event about the allocation's disk to each task."""
+    now_ns = recorder.now().wall_ns
+    recorder.put(
+        inputs.changed(
+            recorder.record,
+            lambda x: tasks.noted(x, now_ns, EVENT, text, fails=fails),
+        )
+    )
+
+
 async def fetch_disk(
     recorder: Recorder,
     directory: Path,
@@ -161,34 +187,27 @@ async def fetch_disk(
 
     If the data cannot come, the directory stays empty. If it could but does not, the allocation
     fails before any task has begun. Task events say what has happened. `take_over` moves the disk
-    of an allocation on this node into the directory.
+    of an allocation on this node into the directory. `HandedOverError` is left to the caller, since
+    another try would not help.
     """
-
-    def note(text: str, *, fails: bool = False) -> None:
-        now_ns = clock.now_ns()
-        recorder.put(
-            inputs.changed(
-                recorder.record,
-                lambda x: tasks.noted(x, now_ns, EVENT, text, fails=fails),
-            )
-        )
-
-    note("Copying the data of the previous allocation")
+    note(recorder, "Copying the data of the previous allocation")
     for count in range(1, TRIES_MAX + 1):
         writer = DiskWriter(directory, recorder.record.assignment.task_names)
         try:
-            note(await _try_once(writer, pages, take_over))
+            note(recorder, await _try_once(writer, pages, take_over))
+            recorder.put(replace(recorder.record, earlier_ids=pages.earlier_ids))
         except _NoDataError as error:
-            note(f"{STARTS_EMPTY}{error}")
+            note(recorder, f"{STARTS_EMPTY}{error}")
         except (NodestateError, OSError, ValueError, OverflowError) as error:
             # Leave room in the event for the advice.
             reason = reason_of(error)[: tasks.MESSAGE_CHARACTERS_MAX * 3 // 4]
             if count < TRIES_MAX:
-                note(f"Copying again, from the start: {reason}")
+                note(recorder, f"Copying again, from the start: {reason}")
                 await clock.sleep(TRY_PAUSE_S)
                 continue
             note(
-                f"The previous allocation's disk was not copied: {reason}. Removing "
+                recorder,
+                f"{NOT_COPIED}{reason}. Removing "
                 "`migrate` from the job starts the work with an empty disk",
                 fails=True,
             )

@@ -60,6 +60,7 @@ class Recorder:
         """Whether the save under way has taken over `SAVE_S_MAX`."""
         self.save_began_s = 0.0
         self._file = file
+        self._one_save = asyncio.Lock()
         self._clock = clock
         self._tried_version = self._known_version = -1
 
@@ -167,12 +168,13 @@ class Recorder:
             await self.save()
 
     async def save(self) -> None:
-        """Try once to save the record. While `saving` is active, only its task may call this."""
+        """Try once to save the record; `fault` says whether that has failed."""
         version = self.version
         self.save_began_s = self._clock.monotonic_s()
         stall = self._clock.call_later(SAVE_S_MAX, self._note_stall)
         try:
-            await self._file.save(self.record, self.now())
+            async with self._one_save:
+                await self._file.save(self.record, self.now())
         except Exception as error:  # noqa: BLE001  stops must go on without the disk
             fault = (
                 system_reason(error)

@@ -18,16 +18,18 @@ from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.calls import Calls
 from nodestate.agents.host.cleaning import Collector, Strays
 from nodestate.agents.host.drivers.interface import Driver, Fingerprint
+from nodestate.agents.host.handovers import HandedOverError
 from nodestate.agents.host.health.conditions import Conditions
 from nodestate.agents.host.health.node_checks import NodeCheck, twin_check
 from nodestate.agents.host.known_servers import Connect, KnownServers
 from nodestate.agents.host.lending import LentDisks
 from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.lifecycle.record import AllocationRecord
 from nodestate.agents.host.lifecycle.steps import ending_wait_s_max, is_ending
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
-from nodestate.agents.host.migration import Pages, fetch_disk
+from nodestate.agents.host.migration import NOT_COPIED, Pages, fetch_disk, note
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.record_file import RecordFile, recorded_ids
 from nodestate.agents.host.recorder import RETRY_S, SAVE_S_MAX, Recorder, now_on
@@ -155,6 +157,7 @@ class HostAgent:
             self._running,
             self._known,
             LentDisks(root, self._ask_needed_disks, clock),
+            clock,
         )
         self._calls = Calls(self._agent, root, self._metadata, self._collector, clock)
         socket = partial(keep_socket, self._agent, view, self._calls.serve, clock, ids)
@@ -615,16 +618,21 @@ class HostAgent:
 
     async def _until_its_turn(self, work: HostAllocation) -> None:
         await self._may_work.wait()
-        if not work.record.has_begun:
+        # Not `has_begun`, which is also true of an allocation that a restore has brought back.
+        if not work.record.has_run_here:
             # A first start needs a server's answer anyway. Before that answer, the record of an
             # allocation that is in the way may be missing, or may lack the stop.
             await self._agent.has_answer.wait()
-        if not work.record.has_begun:
+        if not work.record.has_run_here:
             await self._until_room(work)
-        if work.record.is_sticky:
-            await self._take_sticky_disk(work)
-        if work.record.migrates and not work.record.has_begun:
-            await self._copy_disk(work)
+        try:
+            if work.record.is_sticky:
+                await self._take_sticky_disk(work)
+            if work.record.migrates and not work.record.has_begun:
+                await self._copy_disk(work)
+        except HandedOverError as error:
+            if not is_ending(work.record):
+                note(work.recorder, f"{NOT_COPIED}{error}", fails=True)
 
     async def _until_room(self, work: HostAllocation) -> None:
         """Wait for stopping allocations that are in this allocation's way, then free disk space.
@@ -647,9 +655,8 @@ class HostAgent:
             task
             for other, task in stopping
             if not task.done()
-            and _is_in_the_way(
-                other.record.assignment, work.record.assignment, replaced
-            )
+            and _is_in_the_way(other.record, work.record.assignment, replaced)
+            and _may_wait_for(work, other)
         ]:
             await asyncio.wait(earlier, timeout=RETRY_S)  # `alloc start` may come
         await self._strays.until_stopped()
@@ -676,8 +683,9 @@ class HostAgent:
             if not writers:
                 break
             await asyncio.wait(writers, timeout=RETRY_S)
-        await self._collector.until_removed(own.id, *sources)
-        for id_ in sources:
+        await self._collector.until_removed(own.id)
+        latest_id = lineage.latest([*sources, own.id])
+        for id_ in await self._collector.usable(sources, latest_id):
             if id_ not in self._running or self.allocations[id_].is_over:
                 await self._machine.folders.inherit(own.id, id_, own.task_names)
 
@@ -695,13 +703,18 @@ class HostAgent:
             await recorder.until_saved(unless=bool)
             if recorder.fault:
                 raise OSError(recorder.fault)
+            await self._until_room(work)
             await self._take_sticky_disk(work)
             if await READERS.run(folders.is_empty, own.id):
                 raise OSError(f"the disk of allocation {holder_id[:8]} was not moved")
 
+        def copy_here(taker_id: str) -> str:
+            lineage = Lineage(self.allocations, self._agent.machines)
+            return lineage.copy_for(own.id, taker_id)
+
         if await READERS.run(folders.is_empty, own.id):
-            clock = self._clock
-            pages = Pages(self._servers.apart(), self._agent.identity, own.id, clock)
+            servers, clock = self._servers.apart(), self._clock
+            pages = Pages(servers, self._agent.identity, own.id, clock, copy_here)
             directory = folders.root / own.id
             await fetch_disk(work.recorder, directory, pages, take_over, clock)
 
@@ -802,16 +815,33 @@ class HostAgent:
                 log.warning("node not updated", error=str(error) or "out of time")
 
 
-def _is_in_the_way(old: Assignment, new: Assignment, replaced: Sequence[str]) -> bool:
-    """Say whether `new` must wait for the end of `old`, which is stopping on the same node.
+def _may_wait_for(work: HostAllocation, other: HostAllocation) -> bool:
+    """Say whether `work` may wait for the stopping `other`, without being waited for in turn.
+
+    If both are stopping and have poststop tasks to run, the one that the servers forgot goes first.
+    """
+    if not (work.is_stopping and work.record.has_begun):
+        return True
+    return work.record.dropped_s is None and other.record.dropped_s is not None
+
+
+def _is_in_the_way(
+    stopping: AllocationRecord, new: Assignment, replaced: Sequence[str]
+) -> bool:
+    """Say whether `new` must wait for the end of an allocation that is stopping on the same node.
 
     `replaced` has the ids of the predecessors of `new`. Call this once the wait in `new.waits_for`
     is over.
     """
+    old = stopping.assignment
     if exclusive_parts(old) & exclusive_parts(new):
         return True
     wait = new.waits_for
     is_exclusive = old.is_exclusive or new.is_exclusive
+    # A restore may also bring back a volume's earlier user that has another name.
+    is_forgotten = stopping.dropped_s is not None
+    if is_forgotten and is_exclusive and _volumes_of(old) & _volumes_of(new):
+        return True
     if wait is None or wait.alloc_id != old.id:
         # The servers may have forgotten `old`, with its purged job or node.
         is_same = (old.namespace, old.name) == (new.namespace, new.name)
@@ -819,6 +849,11 @@ def _is_in_the_way(old: Assignment, new: Assignment, replaced: Sequence[str]) ->
     # The servers limit the wait of exclusive work only because a lost allocation may never report
     # its end. This agent will see that end, so only `alloc start` (a limit of 0) frees the work.
     return wait.limit != 0 and is_exclusive
+
+
+def _volumes_of(assignment: Assignment) -> set[str]:
+    volumes = assignment.group.volumes if assignment.group else None
+    return {one.source for one in (volumes or {}).values()}
 
 
 def _refusal_in(failures: ExceptionGroup[Exception]) -> Exception:

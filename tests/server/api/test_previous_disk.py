@@ -100,6 +100,9 @@ async def test_the_disk_is_that_of_the_last_predecessor_that_ran_even_after_a_gc
     first = allocation_on(api, NODE_ID)
     assert (answer.json["Page"], answer.json["Fault"]) == ("AAAA", "")
     assert agents.asked == [(first.node_key, [first.id])]
+    heirs = [allocation_on(api, one) for one in (THIRD_ID, OTHER_ID)]
+    assert agents.body["HeirIDs"] == [one.id for one in heirs]
+    assert agents.body["HeirNode"] == heirs[0].node_name
     await report(api, THIRD_ID, "running", STARTED)
     garbage = finish(plan_garbage(api.replica.state(), api.clock.now_ns(), ANY_AGE))
     assert len(garbage.allocation_ids) == 2
@@ -241,6 +244,7 @@ async def test_a_slice_is_asked_for_and_passed_on(api, agents):
 
     assert agents.body.items() >= {"Page": 2, "Offset": 6, "Limit": 3}.items()
     rest = {"Fault": "", "Code": "", "MayPass": False, "LocalAllocID": ""}
+    rest |= {"TakerID": "", "EarlierIDs": []}
     assert answer.json == agents.reply | rest
 
 

@@ -155,6 +155,7 @@ def dropped(record: AllocationRecord, now: Now) -> AllocationRecord:
         is_unwanted=True,
         is_lost=record.is_lost or not record.is_unwanted,
         dropped_s=record.dropped_s or now.monotonic_s,
+        abandoned_ns=record.abandoned_ns if record.is_over else now.wall_ns,
     )
 
 

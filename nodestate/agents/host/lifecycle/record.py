@@ -113,6 +113,13 @@ class TaskRecord(Record, frozen=True, kw_only=True):
         return self.phase is RunPhase.RUNNING and self.stop is None and not self.is_dead
 
 
+class Taker(Record, frozen=True, kw_only=True):
+    """The allocation on another node that has been sent the whole of a disk."""
+
+    id: str
+    node_name: str
+
+
 class AllocationRecord(Record, frozen=True, kw_only=True):
     """All that the agent knows of an allocation: enough to run it while no server answers."""
 
@@ -133,6 +140,12 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
     is_lost: bool = False
     dropped_s: float | None = None
     """When the servers were found to have forgotten the allocation."""
+    abandoned_ns: int = 0
+    """The same on the wall clock, but only if the allocation had not ended by then."""
+    taker: Taker | None = None
+    """Set once the disk is handed over. The copy on this node is then out of date."""
+    earlier_ids: tuple[str, ...] = ()
+    """If the disk was copied to this node: the allocations that it comes from, the latest first."""
     ttl_end_s: float | None = None
     """When the node's last heartbeat TTL ends; set only for a group with `stop_on_client_after`.
     That limit counts from this time, even after the agent has restarted."""

@@ -50,12 +50,10 @@ async def read_previous_disk(call: HttpCall) -> Reply:
         page = DiskFault.NOT_AWAITED.page(may_pass=True)
     elif holders := disk_holders(state, own):
         old = holders[-1]
-        page = await _ask_old_node(call.backend, holders, tasks, sent)
+        page = await _ask_old_node(call.backend, state, own, holders, tasks, sent)
         if page.fault:
             where = f"allocation {old.id[:8]} on node {old.node_name}"
             page = replace(page, fault=f"{where}: {page.fault}")
-        local_id = old.id if old.node_key == own.node_key else ""
-        page = replace(page, local_alloc_id=local_id)
     else:
         page = DiskFault.NONE_HAS_RUN.page()
     return call.json(page, headers=NO_STORE)
@@ -73,11 +71,16 @@ async def _state_for_agent(call: HttpCall, secret_id: str) -> State:
 
 
 async def _ask_old_node(
-    backend: Backend, holders: list[Allocation], tasks: list[str], sent: DiskAsked
+    backend: Backend,
+    state: State,
+    own: Allocation,
+    holders: list[Allocation],
+    tasks: list[str],
+    sent: DiskAsked,
 ) -> DiskPage:
     """Return the page, or the old node's fault. An error status would blame this server."""
     old = holders[-1]
-    node = backend.view.state().node(old.node_key)
+    node = state.node(old.node_key)
     if node is None or backend.agents is None:
         return DiskFault.NODE_GONE.page()
     if DISK_MIGRATION not in features_of(node.attributes):
@@ -86,8 +89,13 @@ async def _ask_old_node(
         return DiskFault.NOT_STOPPED.page()
     if not old.is_terminal:  # it is `unknown`, or its node has just reconnected
         return _delay(backend, old, DiskFault.NOT_STOPPED)
+    heirs = [own]
+    while heirs[-1].previous_allocation != old.id:
+        heirs.append(state.allocations[heirs[-1].previous_allocation])
     body = {
         "AllocIDs": [one.id for one in holders],
+        "HeirIDs": [one.id for one in heirs],
+        "HeirNode": own.node_name,
         "Tasks": tasks,
         "Page": sent.page,
         "Offset": sent.offset,
@@ -101,7 +109,7 @@ async def _ask_old_node(
         return DiskFault.OTHER.page(str(error), may_pass=True)
     except NodestateError, ConnectionError, TimeoutError:
         return _delay(backend, old, DiskFault.LATE)
-    return page
+    return replace(page, local_alloc_id=old.id if old.node_key == own.node_key else "")
 
 
 def _delay(backend: Backend, old: Allocation, if_alive: DiskFault) -> DiskPage:

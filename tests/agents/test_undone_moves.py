@@ -1,0 +1,242 @@
+"""Tests in virtual time which copy of a `migrate` disk is used, when a restore has undone a move."""
+
+import asyncio
+import base64
+import zlib
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from nodestate.agents.host import cleaning, disk_pages
+from nodestate.agents.host.disk_pages import Page
+from nodestate.agents.host.handovers import CONSENT_FILE, Heirs
+from nodestate.model.allocation import failure_text
+from nodestate.wire.disk_faults import DiskFault
+from nodestate.wire.nodes import DiskPage
+from tests.agents.assigned import ALLOCATION_ID
+from tests.agents.virtual import task, virtual
+
+FIRST, SECOND, AWAY, FURTHER, BACK, NEW, NEWER = (
+    ALLOCATION_ID.replace("1", digit) for digit in "1976a0b"
+)
+REFUSAL = replace(DiskFault.HANDED_OVER.page("it went away"), taker_id=AWAY)
+
+
+@pytest.fixture(autouse=True)
+def no_syncs(monkeypatch):
+    monkeypatch.setattr(disk_pages, "sync_directory", lambda _: None)
+
+
+async def place(node, id_, previous="", **fields):
+    fields["PreviousAllocation"] = previous
+    disk = {"Migrate": True}
+    node.add("service", task("stop_s=1"), id_=id_, fields=fields, EphemeralDisk=disk)
+    await asyncio.sleep(3)
+
+
+async def stop(node, id_):
+    node.update(id_, desired_status="stop")
+    await asyncio.sleep(3)
+
+
+def restore(node, snapshot):
+    node.cluster.allocations[node.id] = dict(snapshot)
+    node.cluster.change()
+
+
+def write(node, id_, content):
+    local = node.machine.folders.root / id_ / "web/local"
+    local.mkdir(parents=True)
+    (local / "f").write_bytes(content)
+
+
+async def lend(node, id_, *heir_ids, limit=0):
+    heirs = Heirs(heir_ids, "b")
+    return await node.agent._collector.lend((id_,), ("web",), 0, 0, limit, heirs)
+
+
+async def run_first(node, root):
+    """Run `FIRST`, and return a snapshot from before its stop."""
+    node.machine.folders.root = root
+    node.start()
+    node.cluster.needed_ids = []
+    await place(node, FIRST)
+    snapshot = dict(node.cluster.allocations[node.id])
+    await stop(node, FIRST)
+    return snapshot
+
+
+async def move_away(node, root):
+    snapshot = await run_first(node, root)
+    write(node, FIRST, b"first")
+    assert (await lend(node, FIRST, AWAY)).earlier_ids == (FIRST,)
+    return snapshot
+
+
+def answer_with(node, answer):
+    async def previous_disk(*_, **__):
+        return answer
+
+    node.client.previous_disk = previous_disk
+
+
+async def receive(node, id_, previous, earlier_ids):
+    encoded = msgspec.msgpack.encode(Page([], 0, 0, is_last=True))
+    content, checksum = base64.b64encode(encoded).decode(), zlib.crc32(encoded)
+    page = DiskPage(page=content, size=len(encoded), checksum=checksum)
+    answer_with(node, replace(page, earlier_ids=earlier_ids))
+    await place(node, id_, previous)
+
+
+def writers(node, id_):
+    return [one.allocation_id for one in node.machine.folders.written.get(id_, ())]
+
+
+def failure(node, id_):
+    return failure_text(node.cluster.allocations[node.id][id_].task_states)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("meanwhile", ["reboot", "gc", "full disk"])
+@virtual
+async def test_an_old_copy_is_neither_used_nor_lent(node, tmp_path, meanwhile):
+    snapshot = await run_first(node, tmp_path)
+    write(node, FIRST, b"first")
+    node.machine.store.is_full = meanwhile == "full disk"
+    assert (await lend(node, FIRST, AWAY)).page
+    node.machine.store.is_full = False
+    if meanwhile == "reboot":
+        node.machine.reboot()
+        node.start()
+    elif meanwhile == "gc":
+        node.forget()
+        await asyncio.sleep(2)
+        await node.agent._collector.collect_all()
+        assert node.machine.folders.ids() == []
+    restore(node, snapshot)
+    await asyncio.sleep(3)
+    await place(node, NEW, FIRST)
+
+    assert f"allocation {AWAY[:8]} on node b" in failure(node, NEW)
+    assert (node.status(NEW), len(node.machine.runs)) == ("failed", 1)
+    answer = await lend(node, FIRST, NEWER, NEW)
+    assert (answer.code, answer.taker_id, answer.page) == ("handed_over", AWAY, "")
+
+
+@virtual
+async def test_the_takers_replacements_get_the_disk_on_any_node(node, tmp_path):
+    await move_away(node, tmp_path)
+
+    assert (await lend(node, FIRST, AWAY)).page
+    assert (await lend(node, FIRST, FURTHER, AWAY)).page
+    assert (await lend(node, FIRST, NEWER, AWAY)).taker_id == FURTHER
+
+    async def previous_disk(*_, **__):
+        answer = await lend(node, FIRST, BACK, FURTHER, AWAY, limit=1)
+        return replace(answer, local_alloc_id=FIRST)
+
+    node.client.previous_disk = previous_disk
+    await place(node, BACK, FURTHER)
+    assert writers(node, BACK) == [FIRST, BACK]
+
+
+@virtual
+async def test_a_disk_that_was_sent_only_in_part_is_not_handed_over(node, tmp_path):
+    snapshot = await run_first(node, tmp_path)
+    write(node, FIRST, b"first")
+    await lend(node, FIRST, AWAY, limit=1)
+    restore(node, snapshot)
+    await place(node, NEW, FIRST)
+
+    assert writers(node, NEW) == [FIRST, NEW]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("is_local", [True, False])
+@virtual
+async def test_an_operators_consent_frees_the_old_copy_once(node, tmp_path, is_local):
+    restore(node, await move_away(node, tmp_path))
+    await place(node, NEW, FIRST)
+    assert f"{tmp_path / FIRST} is out of date" in failure(node, NEW)
+    (tmp_path / FIRST / CONSENT_FILE).touch()
+
+    if is_local:
+        await place(node, NEWER, NEW)
+        assert writers(node, NEWER) == [FIRST, NEWER]
+    else:
+        assert (await lend(node, FIRST, NEWER, NEW)).page
+        assert (await lend(node, FIRST, FURTHER)).taker_id == NEWER
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("previous", "earlier_ids"), [(FURTHER, (FURTHER, AWAY, FIRST)), (AWAY, ())]
+)
+@virtual
+async def test_the_work_goes_on_with_a_disk_that_has_come_back(
+    node, tmp_path, previous, earlier_ids
+):
+    """An agent of 0.14.0 sends no `earlier_ids`."""
+    snapshot = await move_away(node, tmp_path)
+    await receive(node, BACK, previous, earlier_ids)
+    restore(node, snapshot)
+    await place(node, NEW, FIRST)
+
+    assert writers(node, NEW) == [BACK, NEW]
+
+
+@virtual
+async def test_a_disk_is_lent_from_the_forgotten_successor_that_has_it(node, tmp_path):
+    snapshot = await run_first(node, tmp_path)
+    await place(node, SECOND, FIRST)
+    write(node, SECOND, b"second")
+    restore(node, snapshot)
+    await asyncio.sleep(0.5)
+    assert (await lend(node, FIRST, AWAY)).code == "not_stopped"
+    await asyncio.sleep(3)
+
+    assert b"second" in base64.b64decode((await lend(node, FIRST, AWAY)).page)
+    assert (await lend(node, FIRST, FURTHER)).taker_id == AWAY
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("job_id", ["job", "another"])
+@virtual
+async def test_a_refused_allocation_takes_its_jobs_newer_copy_here_or_fails_at_once(
+    node, tmp_path, job_id
+):
+    node.machine.folders.root = tmp_path
+    await receive(node, FURTHER, AWAY, (AWAY, FIRST))
+    node.forget()
+    answer_with(node, REFUSAL)
+    await place(node, NEWER, NEW, JobID=job_id)
+
+    if job_id == "job":
+        assert writers(node, NEWER) == [FURTHER, NEWER]
+    else:
+        assert node.status(NEWER) == "failed"
+        assert failure(node, NEWER).endswith("it went away")
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("was_running", [True, False])
+@virtual
+async def test_a_disk_that_was_in_use_when_it_was_forgotten_is_kept_for_a_while(
+    node, monkeypatch, was_running
+):
+    monkeypatch.setattr(cleaning, "UNDONE_KEPT_NS", 40 * 10**9)
+    await place(node, FIRST)
+    if not was_running:
+        await stop(node, FIRST)
+    node.forget()
+    await asyncio.sleep(3)
+    node.machine.reboot()
+    node.start()
+    node.machine.folders.room = 0
+    await node.at(35)
+    await node.agent._collector.collect_all()
+    assert node.machine.folders.ids() == ([FIRST] if was_running else [])
+    await node.at(55)
+
+    assert node.machine.folders.ids() == []
