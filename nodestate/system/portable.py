@@ -126,6 +126,13 @@ def sync_all(descriptor: int) -> None:
         os.fsync(descriptor)
 
 
+def begin_sync(descriptor: int, offset: int) -> None:
+    """Have Linux begin to write a file from `offset` on, so that a later sync waits less."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            os.posix_fadvise(descriptor, offset, 0, os.POSIX_FADV_DONTNEED)
+
+
 def sync_directory(path: Path) -> None:
     if IS_WINDOWS:
         return  # `os.open` opens no directory there

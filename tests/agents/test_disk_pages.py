@@ -348,3 +348,23 @@ def test_a_page_writes_nothing_outside_the_disk(tmp_path, path, kind):
         DiskWriter(tmp_path / "new", TASKS).write(page)
 
     assert [*tmp_path.rglob("x"), *tmp_path.glob("new")] == []
+
+
+def test_each_file_is_synced_before_the_copy_gets_its_name(old, monkeypatch):
+    new, synced = old.with_name("new"), set()
+
+    def sync_all(descriptor):
+        assert not new.exists()
+        synced.add(os.fstat(descriptor).st_ino)
+
+    monkeypatch.setattr(disk_pages, "sync_all", sync_all)
+    monkeypatch.setattr(disk_pages, "PAGE_BYTES", 1 << 20)
+    monkeypatch.setattr(disk_pages, "SYNCS_AT_ONCE_MAX", 2)
+    for name in "abcde":
+        (old / "web/local" / f"small-{name}").write_bytes(b"x")
+    reader, writer = DiskReader([old], TASKS), DiskWriter(new, TASKS)
+    while not writer.write(reader.page(writer.page_count)):
+        pass
+
+    entries = (one for one in new.glob("*/*/**") if not one.is_symlink())
+    assert synced == {one.stat().st_ino for one in entries}

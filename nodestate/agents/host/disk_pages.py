@@ -26,11 +26,12 @@ from nodestate.agents.host.tree import (
     Access,
     Tree,
     UnsafeEntryError,
+    created_in,
     opened_in,
     remove_tree,
 )
 from nodestate.errors import system_reason
-from nodestate.system.portable import sync_all, sync_directory
+from nodestate.system.portable import begin_sync, sync_all, sync_directory
 from nodestate.wire.disk_faults import DiskFault
 
 PAGE_BYTES: Final = 512 << 10
@@ -42,6 +43,9 @@ ENTRY_BYTES: Final = 2048
 DEPTH_MAX: Final = 256
 NAMES_AT_ONCE_MAX: Final = 256
 """How many entries of a directory are looked up each time that it is opened."""
+SYNCS_AT_ONCE_MAX: Final = 32
+"""How many files are written before any of them is synced. They stay open meanwhile, and share one
+commit of the file system's journal."""
 PARTIAL: Final = ".new"
 
 _CHANGED: Final = "the data has changed during the copy"
@@ -411,8 +415,12 @@ class DiskWriter:
             raise ValueError(_CHANGED)
         for parts, neighbours in groupby(page.pieces, self._place_of):
             with self._tree.directory(parts, _PRIVATE) as outer:
-                for piece in neighbours:
-                    self._write_piece(outer, piece)
+                for batch in batched(neighbours, SYNCS_AT_ONCE_MAX, strict=False):
+                    with ExitStack() as opened:
+                        written = [self._write_piece(outer, x, opened) for x in batch]
+                        for descriptor in written:
+                            if descriptor is not None:
+                                sync_all(descriptor)
         self._checksum = page.after
         self.page_count += 1
         if page.is_last:
@@ -432,7 +440,8 @@ class DiskWriter:
             raise ValueError("a page names a path outside the disk")
         return outer_parts
 
-    def _write_piece(self, outer: int, piece: Piece) -> None:
+    def _write_piece(self, outer: int, piece: Piece, opened: ExitStack) -> int | None:
+        """Write a piece; if it completes a file or a directory, return the descriptor to sync."""
         path = os.fsdecode(piece.path)
         name = path.rpartition("/")[2]
         # Only root may give files away.
@@ -440,29 +449,36 @@ class DiskWriter:
         if piece.kind == "left out":
             self.left_out_count += 1
             self.first_left_out = self.first_left_out or path
-            return
+            return None
         if piece.kind == "directory":
             _complete(outer, piece, Access(piece.mode & 0o3777, *owners))
-            return
+            return outer
         if piece.kind == "link":
             os.symlink(piece.content, name, dir_fd=outer)
             os.chown(name, *owners, dir_fd=outer, follow_symlinks=False)
-            return
+            return None
         # A sender that has restarted does not know how the file was before.
         if self._modified_ns not in (None, piece.modified_ns):
             raise ValueError(_CHANGED)
+        if self._modified_ns is None:
+            descriptor = opened.enter_context(created_in(outer, name))
+        else:
+            descriptor = opened.enter_context(opened_in(outer, name, os.O_WRONLY))
         end = piece.offset + len(piece.content)
         self._modified_ns = None if end == piece.size else piece.modified_ns
-        with opened_in(outer, name, os.O_WRONLY | os.O_CREAT) as descriptor:
+        if piece.content == bytes(len(piece.content)):  # a sparse file stays sparse
             os.ftruncate(descriptor, end)
-            if piece.content != bytes(len(piece.content)):  # a sparse file stays sparse
-                with open(descriptor, "wb", closefd=False) as file:
-                    file.seek(piece.offset)
-                    file.write(piece.content)
-            self.byte_count += len(piece.content)
-            if end == piece.size:
-                # No setuid or setgid: another machine must not plant a program that runs as root.
-                _complete(descriptor, piece, Access(piece.mode & 0o777, *owners))
+        else:
+            done = 0
+            while done < len(piece.content):
+                done += os.pwrite(descriptor, piece.content[done:], piece.offset + done)
+        self.byte_count += len(piece.content)
+        if end != piece.size:
+            return None
+        # No setuid or setgid: another machine must not plant a program that runs as root.
+        _complete(descriptor, piece, Access(piece.mode & 0o777, *owners))
+        begin_sync(descriptor, piece.offset)
+        return descriptor
 
     def _finish(self) -> None:
         root = self._tree.root
@@ -477,4 +493,3 @@ class DiskWriter:
 def _complete(descriptor: int, piece: Piece, access: Access) -> None:
     access.give(descriptor)
     os.utime(descriptor, ns=(piece.modified_ns, piece.modified_ns))
-    sync_all(descriptor)

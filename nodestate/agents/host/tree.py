@@ -150,6 +150,18 @@ def opened_in(
         os.close(descriptor)
 
 
+@contextmanager
+def created_in(outer: int, name: str) -> Iterator[int]:
+    """Create a file, and open it for writing. A new entry needs none of `opened_in`'s checks."""
+    if "/" in name:
+        raise ValueError("not a name in a directory")
+    descriptor = os.open(name, _NEW_FILE, 0o600, dir_fd=outer)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
 def is_among_logs(parts: Sequence[str]) -> bool:
     # Some file systems ignore case.
     return tuple(one.casefold() for one in parts[:2]) == LOGS
