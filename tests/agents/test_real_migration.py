@@ -1,10 +1,13 @@
 """Tests `migrate` in `ephemeral_disk` with three real servers, and a real agent at each."""
 
+import asyncio
 import json
 import os
+import re
 import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -73,6 +76,7 @@ async def site_in(path, *, is_guarded, code=None):
                 await stack.enter_async_context(Client(x, tls=tls)) for x in urls
             ],
             start=start,
+            address=urls[0],
             path=path,
         )
 
@@ -250,3 +254,92 @@ async def test_a_disk_that_cannot_be_copied_stays_and_is_taken_over_on_its_own_n
         await soon((here / "web/ready").exists)
         assert (here / "web/local/f").read_text().split() == ["start", "start"]
         assert migration_events(new)[-1].startswith("Took over")
+
+
+async def shell(site, text):
+    """Run commands as an operator would, and return their output."""
+    text = f'nodestate() {{ {sys.executable} -m nodestate "$@"; }}\n{text}'
+    environment = {"PATH": os.environ["PATH"], "NODESTATE_ADDR": site.address}
+    process = await asyncio.create_subprocess_exec(
+        "sh", "-ec", text, env=environment, stdout=asyncio.subprocess.PIPE
+    )
+    output, _ = await process.communicate()
+    assert process.returncode == 0
+    return output.decode()
+
+
+def steps_of_the_guide():
+    guide = Path(__file__).parents[2] / "docs/operate/backup-and-recovery.md"
+    section = guide.read_text().partition("### Go on with either copy of a disk")[2]
+    return section.split("```")[1].splitlines()[2:]
+
+
+@pytest.mark.release
+async def test_after_a_restore_the_guide_goes_on_with_either_copy_of_a_disk(tmp_path):
+    text = "echo $NOMAD_ALLOC_ID >>local/f; touch ready; exec sleep 300"
+    group = {"EphemeralDisk": {"SizeMB": 10, "Migrate": True}}
+    group |= {"Update": {"MaxParallel": 0}}
+    backup = tmp_path / "backup.snap"
+
+    async def running_on(number):
+        """Return the running allocation's id, and the ids of all that have written its disk."""
+        id_ = (await allocation_on(site, number, "running")).id
+        here = tmp_path / f"node{number}/alloc" / id_
+        await soon((here / "web/ready").exists)
+        return id_, (here / "web/local/f").read_text().split()
+
+    async def restore():
+        await site.client.operator.restore_snapshot(backup, keep_work=False)
+
+    async def move_and_restore(*, skipped_count):
+        await site.client.nodes.drain(identity(site, 0)[0], DrainSpec(deadline=-1))
+        taker, rows = await running_on(1)
+        await restore()
+        await allocation_on(site, 0, "failed")
+        status = await shell(site, "nodestate job status db")
+        assert f"allocation {taker[:8]} on node node1" in status
+        names = {
+            "OLD": re.search(r"(/\S+) is out of date", status)[1],
+            "NEW": f"{tmp_path}/node1/alloc/{taker}",
+            "JOB": "db",
+            "ssh NODE": "",
+        }
+        steps = "\n".join(steps_of_the_guide()[skipped_count:])
+        await shell(site, re.sub("|".join(names), lambda x: names[x[0]], steps))
+        return rows
+
+    async with site_in(tmp_path, is_guarded=False) as site:
+        site.start(0)
+        await site.client.jobs.register(job("db", script(text), group=group))
+        first, _ = await running_on(0)
+        site.start(1)
+        await read_soon(
+            site.client.nodes.list, lambda x: [y.status for y in x] == ["ready"] * 2
+        )
+        with backup.open("wb") as file:
+            await site.client.operator.save_snapshot(file.write)
+
+        await move_and_restore(skipped_count=2)
+        second, rows = await running_on(0)
+        assert rows == [first, second]
+
+        newer_rows = await move_and_restore(skipped_count=0)
+        third, rows = await running_on(0)
+        assert (len(newer_rows), rows) == (3, [*newer_rows, third])
+
+        # The disk comes back through two allocations that node 0 never hears of.
+        await site.client.nodes.drain(identity(site, 0)[0], DrainSpec(deadline=-1))
+        fourth, _ = await running_on(1)
+        await site.client.jobs.register(job("db", script(f" {text}"), group=group))
+        await allocation_on(site, 1, "complete")
+        await running_on(1)
+        await drain_back(site)
+        last, newest_rows = await running_on(0)
+        assert fourth in newest_rows
+        await restore()
+        await read_soon(
+            partial(site.client.jobs.allocations, "db"),
+            lambda x: any(y.client_status == "running" and y.id != first for y in x),
+        )
+        id_, rows = await running_on(0)
+        assert (newest_rows[-1], rows) == (last, [*newest_rows, id_])
