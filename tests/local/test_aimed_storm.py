@@ -19,6 +19,7 @@ from nodestate.local.aimed_storm import CannotRunError, draw_kinds, run_aimed_st
 from nodestate.local.ending import ClusterError
 from nodestate.local.relays import Request, relaying
 from nodestate.wire.nodes import PROBE_HEADER
+from tests.waiting import until
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 STREAM = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n"
@@ -161,6 +162,36 @@ def test_the_command_outlives_the_faults_but_not_a_signal_to_the_storm(
 
 
 @pytest.mark.slow
+def test_a_kill_closes_the_relay_and_a_command_that_falls_silent_is_told_of(
+    storm, monkeypatch
+):
+    for name, value in {"AIM_S": 0, "CALM_S": 0, "END_S": 0}.items():
+        monkeypatch.setattr(aimed_storm, name, value)
+    monkeypatch.setattr(aimed_storm, "draw_kinds", lambda *_: [("kill", 0)])
+    refused = {}
+    monkeypatch.setattr(
+        relays.Relays, "refuse_until_back", lambda x, name: refused.update({name: x})
+    )
+    tell, heal = storm.tell, storm.heal
+
+    def heal_once_the_stream_has_ended():
+        until(lambda: not refused["s2"].open_requests())
+        heal()
+
+    def interrupt_at_first_line(text):
+        if not storm.said:
+            signal.raise_signal(signal.SIGTERM)
+        tell(text)
+
+    storm.tell, storm.heal = interrupt_at_first_line, heal_once_the_stream_has_ended
+
+    storm.run("ask(1, '/stream').makefile().read(); import time; time.sleep(600)")
+
+    assert [*refused] == ["s2"]
+    assert storm.said[0].endswith("has reached no server since")
+
+
+@pytest.mark.slow
 def test_the_command_reaches_the_relays_past_the_users_proxy(storm, monkeypatch, capfd):
     monkeypatch.setenv("no_proxy", "localhost")
 
@@ -192,6 +223,30 @@ async def test_a_request_is_open_until_its_answer_is_whole(pieces, events, is_op
         request.note_answer(piece)
 
     assert ([what for _, what in request.events], request.is_open) == (events, is_open)
+
+
+@pytest.mark.parametrize(("header", "reached"), [("X", ["s1"]), (PROBE_HEADER, [])])
+async def test_a_relay_passes_on_a_half_closed_request_and_notes_no_probe(
+    header, reached
+):
+    async def echo_at_end(reader, writer):
+        writer.write(await reader.read())
+        writer.close()
+
+    sent = f"GET / HTTP/1.1\r\n{header}: true\r\n\r\n".encode()
+    async with await asyncio.start_server(echo_at_end, "127.0.0.1", 0) as server:
+        http = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        files = SimpleNamespace(name="s1", http=http, scheme="http")
+        async with relaying([files]) as opened:
+            port = int(opened.urls[0].rpartition(":")[2])
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(sent)
+            writer.write_eof()
+            answer = await reader.read()
+            writer.close()
+            await writer.wait_closed()
+
+    assert (answer, [*opened.firsts]) == (sent, reached)
 
 
 @pytest.mark.slow

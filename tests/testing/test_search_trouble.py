@@ -20,7 +20,7 @@ from nodestate.testing.search import Search
 from nodestate.testing.switches import SwitchedProcess
 from nodestate.testing.testbed import running_testbed
 from nodestate.testing.trials import Injector, Trial
-from nodestate.testing.trouble_trials import LAG_S, PAUSE_S, Lag, Pause
+from nodestate.testing.trouble_trials import LAG_S, PAUSE_S, FailoverTest, Lag, Pause
 from tests.testing.fake_testbed import TROUBLE
 
 NODES = "/v1/nodes"
@@ -244,6 +244,26 @@ def test_asking_again_ends_a_pause_but_a_request_in_parallel_does_not(
     assert tool.pause.is_stuck == is_stuck
 
 
+@pytest.mark.parametrize(("server", "is_stalled"), [("one", True), ("two", False)])
+def test_a_pause_silences_only_its_own_server(monkeypatch, server, is_stalled):
+    tool = Paused(monkeypatch)
+    tool.ask()
+    passage = Mock(exchange=Exchange(server, "GET", "/v1/jobs", ""), is_stalled=False)
+
+    tool.request_faults[0].on_request(passage)
+
+    assert passage.is_stalled == is_stalled
+
+
+def test_the_run_that_looks_for_a_failover_applies_no_lost_write():
+    cluster = AsyncMock(request_faults=[])
+    seen = FailoverTest(cluster, Trial("failover", 1))
+
+    asyncio.run(seen.before_request(Exchange("one", "PUT", "/v1/jobs", "")))
+
+    assert [one.is_forwarded for one in cluster.request_faults] == [False]
+
+
 def test_a_stuck_tool_stays_stuck_when_it_is_killed(monkeypatch):
     tool = Paused(monkeypatch)
     tool.ask()
@@ -297,6 +317,13 @@ def test_a_daemon_reads_back_in_time_and_then_has_its_whole_limit(
     assert (tool.lag.awaits_request, tool.lag.grace_s()) == (True, LAG_S + 30)
     assert [tool.reads_old_data(x) for x in (LAG_S, 0)] == [False, False]
     assert not tool.lag.awaits_request
+
+
+def test_a_daemons_own_write_begins_no_lag(monkeypatch):
+    tool = Lagging(monkeypatch)
+    asyncio.run(tool.lag.before_request(Exchange("one", "PUT", "/v1/jobs", "")))
+
+    assert not tool.reads_old_data(0)
 
 
 def test_a_lag_ends_although_each_read_has_another_query(monkeypatch):
