@@ -26,7 +26,7 @@ from cluster.checkers.launches import GO_ON, LAUNCHED, LAUNCHED_ONCE, LaunchJudg
 from cluster.checkers.node_rules import RuleJudge, is_released_by_rules
 from cluster.checkers.raft import Violation
 from cluster.checkers.registry import REGISTRY, mismatches
-from cluster.checkers.replacements import REPLACED, unexplained_gaps
+from cluster.checkers.replacements import REPLACED, repeated_work, unexplained_gaps
 from cluster.checkers.rollouts import (
     ROLLOUTS,
     check_entry,
@@ -129,6 +129,7 @@ class WorkJudge:
             *_judge_nodes(replayed),
             *((ROLLOUTS, text) for text in check_entry(before, after, command, events)),
             *((REPLACED, text) for text in unexplained_gaps(after, events)),
+            *((REPLACED, text) for text in repeated_work(after, events)),
             *self._launches.observe(command, before, events),
             *self.rules.observe(*replayed),
             *check_devices(after, events, self.counts),

@@ -223,7 +223,12 @@ class RuleJudge:
         if closing.child is not None:
             yield REPAIRED_ONCE, f"{child[1]} follows {closing.child[1]}"
         closing.child, self._repairs[child] = child, held
-        if rule.action == "drain" and before.nodes[held.key].drain_strategy is not None:
+        node, work = before.nodes[held.key], before.allocations_on(held.key)
+        # The repair of a silent node does not wait for the disks that keep its drain going.
+        is_emptied = node.is_silent and all(
+            one.is_client_terminal or one.job_type.runs_on_every_node for one in work
+        )
+        if rule.action == "drain" and node.drain_strategy and not is_emptied:
             yield DUE, f"{child[1]} is dispatched before the drain is over"
 
     def at_rest(self, state: State) -> Findings:

@@ -18,7 +18,7 @@ from nodestate.model.deployment import (
     DEPLOYMENT_PAUSED,
     DEPLOYMENT_RUNNING,
 )
-from nodestate.model.event import Event, StateRestored
+from nodestate.model.event import AllocationPlaced, Event, StateRestored
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, Node, NodeStatus
 
@@ -69,6 +69,7 @@ def _unreplaced(
         for one in members
         if not one.is_terminal
         or (job.type.runs_to_completion and one.client_status == COMPLETE)
+        or _is_lost_but_done(state, one)
     ]
     beyond: list[Allocation] = []
     if job.type.runs_on_every_node:
@@ -133,9 +134,6 @@ def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
         )
     if stays(state, ended):
         return True  # the allocation's data is on a node that reboots
-    is_lost_batch = job.type.runs_to_completion and ended.client_status == LOST
-    if is_lost_batch and _has_reported_success(ended):
-        return True  # the node fell silent between the tasks' end and the allocation's
     deployment = state.latest_deployment(job.key)
     if deployment is not None and deployment.job_version == job.version:
         if deployment.status in (DEPLOYMENT_FAILED, DEPLOYMENT_PAUSED):
@@ -148,15 +146,34 @@ def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
     return (has_failed and is_used_up) or _may_not_wait_for_room(state, group, ended)
 
 
-def _has_reported_success(one: Allocation) -> bool:
-    """Say whether each task has exited by itself with 0, and has ended for good."""
-    tasks = (one.task_states or {}).values()
-    return bool(tasks) and all(
-        task.state == "dead"
+def _is_lost_but_done(state: State, one: Allocation) -> bool:
+    """Say whether batch work was lost after its leader, or each main task, had exited with 0."""
+    job = state.job_of(one)
+    group = job.group(one.task_group) if job else None
+    if group is None or one.client_status != LOST or one.job_type is not JobType.BATCH:
+        return False
+    leaders = [task for task in group.tasks if task.leader]
+    needed = leaders or [task for task in group.tasks if not task.lifecycle]
+    return all(
+        (task := (one.task_states or {}).get(spec.name))
+        and task.state == "dead"
         and task.events
         and (task.events[-1].type, task.events[-1].exit_code) == ("Terminated", 0)
-        for task in tasks
+        for spec in needed
     )
+
+
+def repeated_work(state: State, events: Iterable[Event]) -> Iterator[str]:
+    """Yield the placements that run lost batch work again, although its tasks had succeeded.
+
+    Work that was told to leave its node is left out: its replacement may have been planned before.
+    """
+    for new in (x.allocation for x in events if isinstance(x, AllocationPlaced)):
+        old = state.allocations.get(new.previous_allocation)
+        if old is None or old.is_migrating or old.version_key != new.version_key:
+            continue
+        if _is_lost_but_done(state, old):
+            yield f"{new.name} is placed again, but has succeeded on {old.node_name}"
 
 
 def _has_unhealthy_driver(node: Node, group: TaskGroup) -> bool:

@@ -34,6 +34,8 @@ from nodestate.fsm.handovers import (
 from nodestate.fsm.jobs import (
     decide_purge_job,
     decide_skip_shutdown_delay,
+    forced_to_reschedule,
+    may_be_forced,
     prune_versions,
 )
 from nodestate.fsm.nodes import refuse_agent
@@ -103,6 +105,7 @@ from nodestate.model.versions import (
     CUT_SHORT_VERSION,
     DEFAULT_DEPLOYMENTS_VERSION,
     DEPLOYMENTS_VERSION,
+    DRAINED_FAILURES_VERSION,
     HEALTHY_DRAINS_VERSION,
     LATE_DECISIONS_VERSION,
     PRESENT_HEALTH_VERSION,
@@ -568,7 +571,8 @@ def decide_mark_allocations(
 
     With `is_drain`, only the allocations that may move now are marked, and only a new mark creates
     an evaluation. With `is_paced`, a listed allocation that has waited for its copy is stopped if
-    the copy is available. During a shutdown, a mark may be a stop (`firm_marks`).
+    the copy is available. During a shutdown, a mark may be a stop (`firm_marks`). A drain's mark with
+    `force_reschedule` concerns only failed allocations.
     """
     found = [
         state.allocations[id_]
@@ -578,6 +582,9 @@ def decide_mark_allocations(
     if not found and command.ids and not command.is_drain:
         return Refused(RefusalCode.NOT_FOUND, ALLOCATION_NOT_FOUND)
     entry = AppliedEntry(index, command.at_ns, command.seed)
+    is_reschedule = command.is_drain and command.transition.force_reschedule
+    if is_reschedule and state.version >= DRAINED_FAILURES_VERSION:
+        return _decide_reschedules(state, found, entry)
     marked = decide_handovers(state, found, entry) if command.is_paced else []
     first_ids: set[str] = set()
     if command.is_drain:
@@ -603,6 +610,28 @@ def decide_mark_allocations(
             make_evaluation(allocation.job_key, kind, trigger, entry),
         )
     return [*marked, *(wanted[key] for key in sorted(wanted))]
+
+
+def _decide_reschedules(
+    state: State, allocations: list[Allocation], entry: AppliedEntry
+) -> list[Event]:
+    """Have those of the allocations that have failed replaced now, if they have attempts left."""
+    marked: list[Event] = []
+    jobs: dict[JobKey, Job] = {}
+    for one in allocations:
+        job = state.job(one.job_key)
+        group = job.group(one.task_group) if job else None
+        if job is None or group is None or not may_be_forced(job, one):
+            continue
+        if has_attempts_left(group.reschedule_policy, one, one.modify_time):
+            marked.append(
+                AllocationMarked(forced_to_reschedule(one, entry.entry_index))
+            )
+            jobs[job.key] = job
+    return marked + [
+        make_evaluation(key, (job.type, job.priority), Trigger.NODE_DRAIN, entry)
+        for key, job in sorted(jobs.items())
+    ]
 
 
 def _drainable(

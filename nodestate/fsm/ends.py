@@ -90,6 +90,18 @@ def has_done_its_work(view: WorkView, one: Allocation) -> bool:
     return all(task and task.events and not _is_unfinished(task) for task in tasks)
 
 
+def have_tasks_succeeded(view: WorkView, one: Allocation) -> bool:
+    """Say whether the tasks that do batch work have ended by themselves with exit code 0.
+
+    An agent may report that, and fall silent before it reports the allocation's end.
+    """
+    states = one.task_states
+    if not (states and one.job_type.runs_to_completion):
+        return False
+    tasks = [states.get(name) for name in _needed_tasks(view, one) or states]
+    return all(x and x.is_successful and not _is_unfinished(x) for x in tasks)
+
+
 def _is_still_wanted(state: State, stopped: Allocation) -> bool:
     job = state.job(stopped.job_key)
     return job is not None and not job.stop and stopped.is_work_wanted

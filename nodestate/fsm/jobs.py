@@ -716,7 +716,7 @@ def decide_evaluate_job(
         events += [
             AllocationMarked(forced_to_reschedule(allocation, index))
             for allocation in state.allocations_of(job.key)
-            if _may_be_forced(job, allocation)
+            if may_be_forced(job, allocation)
         ]
     refused = refuse_start_without_pool(state, job) if events else None
     if refused is not None:
@@ -728,7 +728,7 @@ def decide_evaluate_job(
     return _job_decision(job, [*events, evaluation], index)
 
 
-def _may_be_forced(job: Job, allocation: Allocation) -> bool:
+def may_be_forced(job: Job, allocation: Allocation) -> bool:
     return (
         allocation.client_status == FAILED
         and not allocation.is_server_terminal

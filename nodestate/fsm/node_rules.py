@@ -11,7 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.fsm.allocations import is_unfinished
 from nodestate.fsm.children import decide_dispatch_job
+from nodestate.fsm.drains import work_to_drain
 from nodestate.fsm.holds import decide_set_hold, decide_without_hold
 from nodestate.fsm.registry import decides, evolves
 from nodestate.fsm.repairs import is_repair_placed
@@ -50,7 +52,7 @@ from nodestate.model.event import (
 )
 from nodestate.model.holds import hold_of
 from nodestate.model.job import JobKey
-from nodestate.model.node import DrainStrategy, Node, NodeStatus
+from nodestate.model.node import DrainStrategy, Node, NodeKey, NodeStatus
 from nodestate.model.node_rule import (
     NODE_RULES_MAX,
     OVERALL,
@@ -70,6 +72,7 @@ from nodestate.model.versions import (
     LATE_DECISIONS_VERSION,
     LIVE_BUDGETS_VERSION,
     REPAIRS_VERSION,
+    SILENT_REPAIRS_VERSION,
 )
 
 GONE: Final = "down for a day"
@@ -343,9 +346,11 @@ def _dispatch(
 
     Refused if the rule has no repair job, or has dispatched it since it closed the node. If the
     repair has to follow a drain (`awaits_drain`), also refused until that drain has begun and
-    ended. A refusal of the dispatch itself is passed on.
+    ended, or `is_emptied_in_silence`. A refusal of the dispatch itself is passed on.
     """
-    is_drain_over = case.is_drained and not node.is_draining
+    is_drain_over = case.is_drained and (
+        not node.is_draining or is_emptied_in_silence(state, command.key, node)
+    )
     is_early = awaits_drain(state, rule, node, case) and not is_drain_over
     if case.dispatched_job_id or rule.dispatch is None or is_early:
         return OUTDATED
@@ -353,6 +358,16 @@ def _dispatch(
     case = replace(case, dispatched_job_id=asked.child_id, modify_index=index)
     decided = decide_dispatch_job(state, asked, index)
     return decided if isinstance(decided, Refused) else _with_case(case, decided.events)
+
+
+def is_emptied_in_silence(state: State, key: NodeKey, node: Node) -> bool:
+    """Say whether the node is silent, and its drain waits for no allocation any more.
+
+    The drain may still wait for a disk, which only the repair could bring back.
+    """
+    if state.version < SILENT_REPAIRS_VERSION or not node.is_silent:
+        return False
+    return not any(map(is_unfinished, work_to_drain(state, key)))
 
 
 def awaits_drain(state: State, rule: NodeRule, node: Node, case: RuleCase) -> bool:

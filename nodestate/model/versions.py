@@ -211,6 +211,10 @@ AWAITED_DISKS_VERSION: Final = 14
 replacement that waits for a disk is stopped if its batch work finishes."""
 CLOCK_STEPS_VERSION: Final = 15
 """Adds the steps of the cluster's time, which count towards no deletion and no stop of work."""
+DRAINED_FAILURES_VERSION: Final = 15
+"""A drain has a failed allocation rescheduled at once, if it waits for that allocation's disk."""
+SILENT_REPAIRS_VERSION: Final = 15
+"""The repair of a silent node may begin while the node's drain waits only for disks."""
 LATEST_VERSION: Final = 15
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 14

@@ -8,8 +8,9 @@
 `views`, and the job's allocations through `roster`. `vacancies` tells when blocked evaluations may
 find room. `drains`, `deployments` and `garbage` serve the leader's other services; `job_diff` and
 `forecast` serve dry runs. `preview` simulates a drain on a private copy of the state (a
-"rehearsal"), and `moves` tells whether drained work serves again. `symptoms` judges nodes' health,
-and `doubts` their silence.
+"rehearsal"), `drain_progress` says why a drain waits, and `moves` whether drained work serves
+again. `disks`, `receivers` and `headroom` tell a drain which `migrate` disks can leave. `symptoms`
+judges nodes' health, and `doubts` their silence.
 
 This package uses no clock, log or network, and never writes to a replica. So a new leader plans as
 the old one did. Long computations are generators (`Steps`) that yield wherever the caller may give

@@ -11,13 +11,14 @@ from typing import NamedTuple
 
 from nodestate.fsm.availability import is_canary
 from nodestate.fsm.disconnects import has_ended_early
-from nodestate.fsm.ends import is_work_over
+from nodestate.fsm.ends import have_tasks_succeeded, is_work_over
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.jobspec.features import DISK_MIGRATION, features_of
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
+    LOST,
     STARTS_EMPTY,
     Allocation,
     has_attempts_left,
@@ -214,7 +215,8 @@ def _runs_again(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
     if ended.is_server_terminal:
         may_retry = policy is None or policy.unlimited or policy.attempts > 0
         is_given_up = ended.is_migrating and not may_retry
-        return not (is_given_up or is_work_over(state, ended))
+        is_done = ended.client_status == LOST and have_tasks_succeeded(state, ended)
+        return not (is_given_up or is_done or is_work_over(state, ended))
     if ended.job_version < job.version:
         return False
     if ended.client_status == FAILED:

@@ -1,12 +1,11 @@
 """Plans node drains: which allocations to migrate now, and which drains are complete.
 
 A pass covers all draining nodes, because a group's `migrate` limit counts across nodes. Its
-commands are safe to apply late or twice: the state machine checks them again. `view_drain` explains
-why a drain is waiting.
+commands are safe to apply late or twice: the state machine checks them again. `drain_progress`
+explains why a drain is waiting.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from enum import StrEnum
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, filterfalse, islice
 from typing import Final, NamedTuple, override
 
@@ -16,39 +15,35 @@ from nodestate.fsm.allocations import (
     deadline_ns,
     is_expendable,
     is_forced,
-    is_unfinished,
     move_limit,
-    settled_count,
     within_limit,
 )
-from nodestate.fsm.availability import is_available
 from nodestate.fsm.drains import drain_end, is_unmarked, work_to_drain
 from nodestate.fsm.handovers import is_relieved
-from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change
-from nodestate.model.allocation import Allocation, Health, present_health
+from nodestate.model.allocation import (
+    Allocation,
+    AllocMetric,
+    DesiredTransition,
+    Health,
+    present_health,
+)
 from nodestate.model.command import (
     SERVER,
     CompletedDrain,
     CompleteDrains,
     MarkAllocations,
 )
-from nodestate.model.job import Job, JobKey, JobType, TaskGroup
-from nodestate.model.node import DrainStrategy, Node, NodeKey
+from nodestate.model.job import Job, JobKey, TaskGroup
+from nodestate.model.node import Node, NodeKey
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, ordered
+from nodestate.model.versions import DRAINED_FAILURES_VERSION
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
-from nodestate.planning.moves import (
-    Lack,
-    Missing,
-    awaited_copies,
-    disk_lacks,
-    groups_without_room,
-)
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.receivers import NO_DISKS, NodeDisks, Receivers
-from nodestate.planning.reconciled import BY_CREATION, in_order
+from nodestate.planning.reconciled import BY_CREATION
 
 DRAINS_PER_COMMAND_MAX: Final = 512
 MARKS_PER_COMMAND_MAX: Final = 256
@@ -63,7 +58,9 @@ class DrainPlan(NamedTuple):
     `paced_ids` within those limits. An allocation among them that only runs until its replacement
     is healthy (`is_outgoing`) is stopped instead. `completions` are applied after the marks.
     `next_deadline_ns` is the earliest deadline of the remaining drains. `awaited_ids` have disks
-    that a drain waits for. Of those, `held_ids` run on because their disks cannot follow.
+    that a drain waits for. Of those, `held_ids` run on because their disks cannot follow;
+    `without_room` has the reasons of those that lack only room. `overdue_ids` have failed, and are
+    rescheduled at once, so that a copy begins.
     """
 
     forced_ids: tuple[str, ...] = ()
@@ -73,12 +70,13 @@ class DrainPlan(NamedTuple):
     next_deadline_ns: int | None = None
     awaited_ids: frozenset[str] = frozenset()
     held_ids: frozenset[str] = frozenset()
+    without_room: Mapping[str, AllocMetric] = frozendict()
+    overdue_ids: tuple[str, ...] = ()
 
     @property
     def is_empty(self) -> bool:
-        return not (
-            self.forced_ids or self.paced_ids or self.system_ids or self.completions
-        )
+        marks = self.forced_ids or self.paced_ids or self.system_ids or self.overdue_ids
+        return not (marks or self.completions)
 
 
 def plan_drains(
@@ -93,8 +91,8 @@ def plan_drains(
     `drain_end` says when a drain waits no longer. Its system allocations are then marked, and the
     next pass completes the drain. At the deadline, one plan both marks everything and completes
     the drain; otherwise quick agents would hide that the drain was forced. A drain is not
-    completed while `guard` skips a job that has work on the node. Nor is it, before its deadline,
-    while a `migrate` disk on the node is yet to be copied (`NodeDisks`).
+    completed while `guard` skips a job that has work on the node. Before its deadline, a drain
+    also waits while a `migrate` disk on the node is yet to be copied (`NodeDisks`).
     """
     if waiting is None:
         waiting = WaitingDrains()
@@ -105,6 +103,8 @@ def plan_drains(
     receivers = Receivers(state, fleet or FleetCache())
     awaited_ids: set[str] = set()
     held_ids: set[str] = set()
+    without_room: dict[str, AllocMetric] = {}
+    overdue: list[str] = []
     for key in (yield from ordered(keys, str)):
         yield
         waiting.remove(key)
@@ -120,6 +120,9 @@ def plan_drains(
                 waiting.add(key, deadline_ns(node.drain_strategy), allocations, disks)
                 awaited_ids.update(one.holder.id for one in disks.awaited)
                 held_ids |= disks.held_ids
+                without_room.update(disks.without_room)
+                if state.version >= DRAINED_FAILURES_VERSION:
+                    overdue += disks.overdue_ids
     outgoing = list(chain.from_iterable(waiting.outgoing.values()))
     relieved = yield from filtered(
         lambda one: is_relieved(state, one) and not guard.skips(of_job(one.job_key)),
@@ -139,6 +142,8 @@ def plan_drains(
         next_deadline_ns=min(waiting.deadlines.values(), default=None),
         awaited_ids=frozenset(awaited_ids),
         held_ids=frozenset(held_ids),
+        without_room=without_room,
+        overdue_ids=tuple(overdue),
     )
 
 
@@ -175,6 +180,15 @@ def drain_commands(
                 is_drain=True,
                 is_paced=is_paced,
             )
+    for batch in in_batches(plan.overdue_ids, size_max or MARKS_PER_COMMAND_MAX):
+        yield MarkAllocations(
+            at_ns=now_ns,
+            asked_by=SERVER,
+            ids=batch,
+            seed=new_seed(),
+            transition=DesiredTransition(force_reschedule=True),
+            is_drain=True,
+        )
     for drains in in_batches(plan.completions, size_max or DRAINS_PER_COMMAND_MAX):
         yield CompleteDrains(at_ns=now_ns, asked_by=SERVER, drains=drains)
 
@@ -205,7 +219,9 @@ class _Survey:
         strategy = node.drain_strategy
         assert strategy is not None
         end = drain_end(strategy, allocations, self._now_ns)
-        if end is None:
+        # System jobs wait for the disks too: one may carry the node's network.
+        awaits_disks = bool(disks.awaited)
+        if end is None or (awaits_disks and not is_forced(strategy, self._now_ns)):
             return True
         skips = self._guard.skips
         ids = [one.id for one in end.to_mark if not skips(of_job(one.job_key))]
@@ -215,9 +231,6 @@ class _Survey:
         else:
             self.system_ids += ids
             is_over = not end.to_mark
-        awaits_disks = bool(disks.awaited)
-        if awaits_disks and not is_forced(strategy, self._now_ns):
-            return True
         if is_over:
             is_cut_short = end.is_forced or awaits_disks
             self.completions.append(
@@ -226,11 +239,11 @@ class _Survey:
         return False
 
 
-def _is_paced(allocation: Allocation) -> bool:
+def is_paced_work(allocation: Allocation) -> bool:
     return not allocation.job_type.is_daemon and is_unmarked(allocation)
 
 
-class _Queue:
+class MoveQueue:
     """The allocations of one group that wait to migrate, within the group's `migrate` limit.
 
     Allocations with failing checks go first, and otherwise the oldest.
@@ -279,7 +292,7 @@ class WaitingDrains(StateObserver):
 
     @override
     def _forget(self) -> None:
-        self.queues: dict[GroupKey, _Queue] = {}
+        self.queues: dict[GroupKey, MoveQueue] = {}
         self.deadlines: dict[NodeKey, int] = {}
         self.outgoing: dict[NodeKey, list[Allocation]] = {}
         self._queued: dict[NodeKey, list[Allocation]] = {}
@@ -318,11 +331,11 @@ class WaitingDrains(StateObserver):
         """Cache a waiting node and its allocations; after an exception, none of that is cached."""
         queued = self._queued[key] = []
         try:
-            for one in filter(_is_paced, found):
+            for one in filter(is_paced_work, found):
                 if one.id in disks.held_ids:
                     continue
                 group_key = one.job_key, one.task_group
-                queue = self.queues.get(group_key) or _Queue()
+                queue = self.queues.get(group_key) or MoveQueue()
                 queue.add(one)
                 self.queues[group_key] = queue
                 queued.append(one)
@@ -345,251 +358,3 @@ class WaitingDrains(StateObserver):
             queue.remove(one)
             if not queue:
                 del self.queues[one.job_key, one.task_group]
-
-
-# Why a drain takes so long
-
-
-class Waits(StrEnum):
-    """Why a group's remaining allocations are not migrating yet."""
-
-    NOTHING = ""
-    MAX_PARALLEL = "max_parallel"
-    HEALTH = "health"
-    ROOM = "room"
-    FINISH = "finish"
-    LAST = "last"
-    DEADLINE = "deadline"
-    IGNORED = "ignored"
-    RECEIVER = "receiver"
-    DISK = "disk"
-
-
-class DrainingGroup(NamedTuple):
-    """The progress of one group on a draining node; ids are listed oldest first.
-
-    `moving_ids` are migrating or stopping, `next_ids` would be marked to migrate now, and
-    `waiting_ids` wait for the reason in `waits`. `finished_count` allocations have ended on this
-    node. `wanted_count`, `max_parallel` and `settled_count` (running, with known health) cover the
-    whole group. `outgoing` describes the moving allocations that still wait for their replacements
-    to become healthy. With `Waits.DISK`, `waiting_ids` have ended, and wait for their disks' copies.
-    """
-
-    job_key: JobKey
-    task_group: str
-    job_type: JobType
-    moving_ids: tuple[str, ...]
-    next_ids: tuple[str, ...]
-    waiting_ids: tuple[str, ...]
-    waits: Waits
-    wanted_count: int
-    max_parallel: int
-    settled_count: int
-    finished_count: int
-    outgoing: tuple[Missing, ...] = ()
-
-
-class DrainProgress(NamedTuple):
-    """The progress of a node's current or proposed drain, by group.
-
-    `deadline_ns` is 0 if the drain is forced, and `None` if it has no deadline. `disks` says what
-    each `migrate` disk on the node lacks, and `awaits_disks` whether one of them holds the drain up.
-    """
-
-    is_draining: bool
-    deadline_ns: int | None
-    ignore_system_jobs: bool
-    groups: tuple[DrainingGroup, ...]
-    disks: tuple[Missing, ...] = ()
-    awaits_disks: bool = False
-
-    @property
-    def is_done(self) -> bool:
-        """Say whether nothing holds the drain up."""
-        return not self.awaits_disks and not any(
-            group.moving_ids or group.next_ids or group.waiting_ids
-            for group in self.groups
-            if not (group.job_type.is_daemon or group.waits is Waits.IGNORED)
-        )
-
-    def is_handing_over(self, *, is_for_good: bool) -> bool:
-        """Say whether an agent that shuts down should stay for a disk that is to be copied.
-
-        A node that goes for good stays for as long as its drain waits for a disk, even without room.
-        """
-        if is_for_good and self.is_draining and self.awaits_disks:
-            return True
-        passing = (Lack.SCHEDULER, Lack.START, Lack.FAILED)
-        return any(one.lack in passing for one in self.disks)
-
-    @property
-    def advancing(self) -> list[DrainingGroup]:
-        """Return the groups that can leave the node by the deadline, if they find room."""
-        passing = (Waits.MAX_PARALLEL, Waits.HEALTH, Waits.FINISH)
-        lasting = (Lack.ROOM, Lack.UNHEALTHY, Lack.GIVEN_UP)
-        return [
-            one
-            for one in self.groups
-            if len(one.moving_ids) > sum(copy.lack in lasting for copy in one.outgoing)
-            or (self.is_draining and one.next_ids)
-            or (self.is_draining and one.waits in passing and not one.outgoing)
-        ]
-
-
-def view_drain(
-    state: State,
-    key: NodeKey,
-    now_ns: int,
-    asked: DrainStrategy | None = None,
-    disks: NodeDisks = NO_DISKS,
-) -> DrainProgress | None:
-    """Return the progress of the node's drain, or a preview of the drain `asked`.
-
-    The deadline of `asked` counts from now. Return `None` if the node is unknown, or if there is no
-    drain to show. `disks` are the node's, from `Receivers`.
-    """
-    node = state.node(key)
-    strategy = asked or (None if node is None else node.drain_strategy)
-    if node is None or strategy is None:
-        return None
-    deadline = deadline_ns(strategy)
-    if asked is not None and asked.deadline > 0:
-        deadline = now_ns + asked.deadline
-    groups: dict[GroupKey, list[Allocation]] = {}
-    for allocation in in_order(state.allocations_on(key)):
-        group_key = allocation.job_key, allocation.task_group
-        groups.setdefault(group_key, []).append(allocation)
-    is_held_up = any(
-        is_unfinished(one) for allocations in groups.values() for one in allocations
-    )
-    is_due = deadline is not None and now_ns >= deadline
-    awaited = [] if is_due else disks.awaited
-    context = _DrainContext(
-        state,
-        open_keys=dict.fromkeys((key, *state.draining_keys)),
-        ignore_system_jobs=strategy.ignore_system_jobs,
-        is_forced=is_due,
-        is_held_up=is_held_up,
-        now_ns=now_ns,
-        held_ids=disks.held_ids,
-        # A node that is not draining may be past its deadline, where nothing waits any more.
-        lending_ids={one.holder.id for one in awaited if node.is_draining},
-    )
-    return DrainProgress(
-        is_draining=node.is_draining,
-        deadline_ns=deadline,
-        ignore_system_jobs=strategy.ignore_system_jobs,
-        groups=tuple(context.view(*one, groups[one]) for one in sorted(groups)),
-        disks=disk_lacks(state, disks, now_ns),
-        awaits_disks=bool(awaited),
-    )
-
-
-class _DrainContext(NamedTuple):
-    """The facts about a drain that the views of all its groups need."""
-
-    state: State
-    open_keys: dict[NodeKey, None]
-    ignore_system_jobs: bool
-    is_forced: bool
-    is_held_up: bool
-    now_ns: int
-    held_ids: frozenset[str]
-    lending_ids: set[str]
-
-    def view(
-        self, job_key: JobKey, group_name: str, allocations: list[Allocation]
-    ) -> DrainingGroup:
-        """Return a group's progress; `allocations` are those on the node."""
-        job = self.state.job(job_key)
-        group = None if job is None else job.group(group_name)
-        stay = [one.id for one in allocations if is_unmarked(one)]
-        next_ids, waits = self._next(job, group, allocations[0].job_type, stay)
-        if stays(self.state, allocations[-1]):
-            next_ids, waits = (), Waits.IGNORED
-        waiting = tuple(id_ for id_ in stay if id_ not in next_ids)
-        if not stay:
-            ended = (one.id for one in allocations if one.is_client_terminal)
-            waiting = tuple(id_ for id_ in ended if id_ in self.lending_ids)
-            waits = Waits.DISK
-        return DrainingGroup(
-            job_key=job_key,
-            task_group=group_name,
-            job_type=allocations[0].job_type,
-            moving_ids=tuple(
-                one.id
-                for one in allocations
-                if not one.is_client_terminal and not is_unmarked(one)
-            ),
-            next_ids=next_ids,
-            waiting_ids=waiting,
-            waits=waits if waiting else Waits.NOTHING,
-            wanted_count=0 if group is None else group.count,
-            max_parallel=(
-                0
-                if group is None or group.migrate is None
-                else group.migrate.max_parallel
-            ),
-            settled_count=settled_count(group_name, self.state.headcount(job_key)),
-            finished_count=sum(one.is_client_terminal for one in allocations),
-            outgoing=awaited_copies(self.state, job, group, allocations, self.now_ns),
-        )
-
-    def _next(
-        self,
-        job: Job | None,
-        group: TaskGroup | None,
-        job_type: JobType,
-        stay: list[str],
-    ) -> tuple[tuple[str, ...], Waits]:
-        """Return which allocation ids in `stay` would be marked now, and why the others wait."""
-        if job_type.is_daemon:
-            if self.ignore_system_jobs:
-                return (), Waits.IGNORED
-            is_held_up = self.is_held_up and not self.is_forced
-            return ((), Waits.LAST) if is_held_up else (tuple(stay), Waits.NOTHING)
-        if self.is_forced:
-            return tuple(stay), Waits.NOTHING
-        if job_type.runs_to_completion:
-            return (), Waits.FINISH
-        if self.held_ids.intersection(stay):
-            return (), Waits.RECEIVER
-        if job is None or group is None or group.migrate is None:
-            return (), Waits.DEADLINE
-        if not group.migrate.max_parallel:
-            return (), Waits.DEADLINE
-        queue = _Queue()
-        for one in self._paced(job, group):
-            queue.add(one)
-        next_ids = tuple(
-            one.id for one in queue.movable(self.state, job, group) if one.id in stay
-        )
-        return next_ids, self._wait_reason(job, group)
-
-    def _paced(self, job: Job, group: TaskGroup) -> Iterator[Allocation]:
-        """Yield the group's allocations that wait on any draining node."""
-        state = self.state
-        by_node = state.allocations_by_node
-        ids = state.allocations_by_job.group(job.key)
-        if state.allocations_by_job.count(job.key) > sum(
-            map(by_node.count, self.open_keys)
-        ):
-            ids = chain.from_iterable(map(by_node.group, self.open_keys))
-        return (
-            one
-            for one in map(state.allocations.__getitem__, ids)
-            if one.node_key in self.open_keys
-            and (one.job_key, one.task_group) == (job.key, group.name)
-            and _is_paced(one)
-        )
-
-    def _wait_reason(self, job: Job, group: TaskGroup) -> Waits:
-        """Return what keeps a group from moving more at once."""
-        if group.name in groups_without_room(self.state, job.key):
-            return Waits.ROOM
-        is_whole = all(
-            is_available(self.state, one)
-            for one, _ in self.state.headcount(job.key)
-            if one.task_group == group.name and is_unmarked(one)
-        )
-        return Waits.MAX_PARALLEL if is_whole else Waits.HEALTH

@@ -131,6 +131,8 @@ def disk_lacks(state: State, disks: NodeDisks, now_ns: int) -> tuple[Missing, ..
             missing = Missing(holder, Lack.GIVEN_UP, heir)
         elif way is Way.BLOCKED:
             missing = Missing(holder, Lack.RECEIVER)
+        elif way is Way.FULL:
+            missing = Missing(holder, Lack.ROOM)
         elif disk.is_being_copied:
             missing = Missing(holder, Lack.START, heir)
         elif not heir.is_terminal:

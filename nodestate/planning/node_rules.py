@@ -13,7 +13,12 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from nodestate.fsm.children import decide_dispatch_job
-from nodestate.fsm.node_rules import GONE, awaits_drain, dispatch_for
+from nodestate.fsm.node_rules import (
+    GONE,
+    awaits_drain,
+    dispatch_for,
+    is_emptied_in_silence,
+)
 from nodestate.fsm.repairs import is_repair_placed, repair_jobs
 from nodestate.fsm.rule_cases import (
     Spending,
@@ -42,6 +47,7 @@ from nodestate.model.node_rule import (
 from nodestate.model.outcome import Refused
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.disks import disks_on
 from nodestate.planning.guard import UNGUARDED, Guard, Subject
 
 LOOKING_FOR_ROOM: Final = "looking for room for its work"
@@ -360,6 +366,8 @@ def _held(
         finding = finding._replace(
             due_ns=(node.status_updated_at + GONE_S) * NANOSECONDS
         )
+    if rule.dispatch and not case.dispatched_job_id and _strands_disk(state, case):
+        finding = finding._replace(due_ns=now_ns + REPAIR_LOOK_NS)
     if down_s >= DOWN_S_MAX:
         text = "down for over an hour; purge it if it is gone for good"
         return finding._replace(phase=Phase.NEEDS_PERSON, description=text)
@@ -419,7 +427,8 @@ def _dispatching(
     changed_index = max(rule.modify_index, job.submit_index if job else 0)
     if changed_index >= case.modify_index and not _is_unhealthy(rule, node):
         return None  # the repair may have been added long after the recovery
-    if awaits_drain(state, rule, node, case):
+    is_over = _strands_disk(state, case) and is_emptied_in_silence(state, key, node)
+    if awaits_drain(state, rule, node, case) and not is_over:
         if not case.is_drained or node.is_draining:
             return None
         if node.last_drain is None or node.last_drain.status != "complete":
@@ -436,6 +445,13 @@ def _dispatching(
     if isinstance(tried, Refused):
         return Finding(key, Phase.NEEDS_PERSON, f"{CANNOT_DISPATCH}: {tried.reason}")
     return Finding(key, Phase.HELD, step=Step.DISPATCH)
+
+
+def _strands_disk(state: State, case: RuleCase) -> bool:
+    """Say whether the rule's drain is under way on a silent node with a `migrate` disk."""
+    node = state.nodes[case.node_key]
+    is_stuck = case.is_drained and node.is_draining and node.is_silent
+    return is_stuck and bool(disks_on(state, case.node_key))
 
 
 def _is_work_stopping(state: State, key: NodeKey, waited_ns: int) -> bool:

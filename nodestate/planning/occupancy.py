@@ -72,7 +72,12 @@ class Occupancy:
         "usages",
     )
 
-    def __init__(self, state: State, counts: GroupCounts) -> None:
+    def __init__(
+        self,
+        state: State,
+        counts: GroupCounts,
+        usages: dict[NodeKey, Usage] | None = None,
+    ) -> None:
         self._state = state
         self._stopped_ids: set[str] = set()
         self._counts = {name: by_node.copy() for name, by_node in counts.items()}
@@ -80,8 +85,8 @@ class Occupancy:
         self._tallies: dict[tuple[str, str | None], Tally] = {}
         self._pairs: dict[str, tuple[NodeKey, str, NodeKey]] = {}
         """By an outgoing allocation's id: its node, its group, and its copy's node."""
-        self.usages: dict[NodeKey, Usage] = {}
-        """The usage of the nodes that the plan has changed."""
+        self.usages = {} if usages is None else usages
+        """The usage of the nodes that the plan has changed; several jobs may share it."""
         self.touched: list[NodeKey] = []
         self.stop_count = 0
 
@@ -174,7 +179,7 @@ class Occupancy:
                 self._use(key, held, -sign)
             self._use(key, claim_of(allocation.allocated_resources), sign)
         if not allocation.is_terminal:
-            self._count(key, allocation.task_group, sign)
+            self.count(key, allocation.task_group, sign)
 
     @contextmanager
     def handing_over(self, previous: Allocation | None) -> Iterator[None]:
@@ -199,13 +204,14 @@ class Occupancy:
     ) -> None:
         """Count a new allocation of the group."""
         self._use(key, claim_of(resources), 1)
-        self._count(key, group_name, 1)
+        self.count(key, group_name, 1)
 
     def _use(self, key: NodeKey, claim: Claim, sign: int) -> None:
         self.usages[key] = self.usage(key).plus(claim, sign)
         self.touched.append(key)
 
-    def _count(self, key: NodeKey, group_name: str, change: int) -> None:
+    def count(self, key: NodeKey, group_name: str, change: int) -> None:
+        """Change the group's allocation count on a node, but not the node's usage."""
         _add(self.counts_of(group_name), key, change)
         if self._job_counts is not None:
             self._job_counts[key] += change

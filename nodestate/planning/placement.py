@@ -18,6 +18,7 @@ from nodestate.fsm.capacity import (
     MEMORY,
     Claim,
     Room,
+    Usage,
     by_address,
     claim_of,
     core_count,
@@ -547,6 +548,7 @@ class NodeSelector:
         *,
         seed: Sequence[str | int],
         fleet: FleetCache | None = None,
+        usages: dict[NodeKey, Usage] | None = None,
     ) -> None:
         self._job = job
         self._ready = Ready((), {})
@@ -554,7 +556,7 @@ class NodeSelector:
         self._searches: GroupSearches | None = None
         self._context = PlacementContext(
             state=state,
-            occupancy=Occupancy(state, counts),
+            occupancy=Occupancy(state, counts, usages),
             rng=SeededRandom(*seed),
             fleet=fleet or FleetCache(),
             is_spread=state.scheduler.scheduler_algorithm == SPREAD,

@@ -7,7 +7,7 @@ checks fail, and finish no batch work. The simulated clock stands still until th
 to do but wait.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from itertools import chain
 from typing import Final, NamedTuple
@@ -189,6 +189,7 @@ class DrainSimulation:
         self._left: dict[str, Leaves] = {}
         self._awaited_ids: set[str] = set()
         self._held_ids: set[str] = set()
+        self._without_room: Mapping[str, AllocMetric] = {}
         self._successors: dict[str, Allocation] = {}
         self._failures: dict[JobKey, dict[str, AllocMetric]] = {}
         self._watches: dict[GroupKey, GroupWatch] = {}
@@ -280,6 +281,7 @@ class DrainSimulation:
         if not is_complete:
             return Prospect(one, Fate.UNKNOWN, leaves)
         failure = self._failures.get(one.job_key, {}).get(one.task_group)
+        failure = failure or self._without_room.get(one.id)
         stays = leaves is Leaves.NEVER
         # Batch work that may finish where it is needs no room.
         if failure is None or (
@@ -428,6 +430,7 @@ class DrainSimulation:
         )
         self._awaited_ids |= plan.awaited_ids
         self._held_ids |= plan.held_ids
+        self._without_room = plan.without_room
         for command in drain_commands(
             plan, self._now_ns, self._new_seed, ENTRY_RECORDS_MAX
         ):

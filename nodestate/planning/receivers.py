@@ -1,28 +1,40 @@
 """Finds out which nodes could receive a `migrate` disk, and so what a drain must do about it."""
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from enum import Enum, auto
+from functools import partial
 from typing import Final, NamedTuple
 
+from nodestate.fsm.availability import is_canary
+from nodestate.fsm.drains import is_unmarked
 from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import needs_consul
-from nodestate.jobspec.constraints import asks_distinct_hosts
-from nodestate.model.allocation import FAILED, Allocation, has_attempts_left
+from nodestate.model.allocation import (
+    FAILED,
+    Allocation,
+    AllocMetric,
+    has_attempts_left,
+)
 from nodestate.model.conditions import PASSING_REASONS
-from nodestate.model.job import Job, TaskGroup
+from nodestate.model.deployment import DEPLOYMENT_FAILED, DEPLOYMENT_PAUSED
+from nodestate.model.job import Job
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.steps import STEP_RECORDS, Steps
 from nodestate.planning.disks import Disk, copy_method, disks_left_on, disks_on
-from nodestate.planning.fleet import FleetCache, Survey, is_ready
-from nodestate.planning.ranking import Conditions
+from nodestate.planning.fleet import FleetCache, Survey, is_open, is_ready
+from nodestate.planning.headroom import count_by_node, holders_without_room
+from nodestate.planning.occupancy import Occupancy
+from nodestate.planning.ranking import Conditions, Distinct
 
 
 class Way(Enum):
-    """Whether a disk can leave its node. Room is not considered."""
+    """Whether a disk can leave its node."""
 
     OPEN = auto()
     """An eligible node can receive the disk, or a replacement has been placed."""
+    FULL = auto()
+    """The holder runs on a draining node, and its replacement would find no room or no port."""
     BLOCKED = auto()
     """Another node meets the group's constraints, but no eligible one can receive the disk."""
     NONE = auto()
@@ -34,17 +46,25 @@ class Way(Enum):
     """The replacement has started without the disk."""
 
 
+_HELD: Final = (Way.FULL, Way.BLOCKED)
+_AWAITED: Final = (Way.OPEN, *_HELD)
+
+
 class NodeDisks(NamedTuple):
     """The `migrate` disks of one node, each with its way."""
 
     ways: Sequence[tuple[Disk, Way]] = ()
     held_ids: frozenset[str] = frozenset()
     """The holders that a drain lets run until its deadline, because their disks cannot follow."""
+    without_room: Mapping[str, AllocMetric] = frozendict()
+    """By id, why each of these holders finds no room, if that is all it lacks."""
+    overdue_ids: tuple[str, ...] = ()
+    """The failed heirs that a drain has replaced at once."""
 
     @property
     def awaited(self) -> list[Disk]:
         """Return the disks without whose copy a drain is not complete, until its deadline."""
-        return [disk for disk, way in self.ways if way in (Way.OPEN, Way.BLOCKED)]
+        return [disk for disk, way in self.ways if way in _AWAITED]
 
 
 NO_DISKS: Final = NodeDisks()
@@ -60,6 +80,8 @@ class Receivers:
         self._state = state
         self._fleet = fleet
         self._found: dict[Hashable, dict[Hashable, list[NodeKey]]] = {}
+        self._places: dict[Hashable, Occupancy] = {}
+        self._without_room: dict[str, AllocMetric] | None = None
 
     def judge(self, key: NodeKey) -> Steps[NodeDisks]:
         disks = disks_on(self._state, key)
@@ -70,10 +92,22 @@ class Receivers:
         for disk in disks:
             way = yield from self._way(node, disk)
             ways.append((disk, way))
-        blocked = (disk.holder for disk, way in ways if way is Way.BLOCKED)
-        # The work of a silent node does not run on, as far as anybody knows.
-        held = (one.id for one in blocked if not (one.is_terminal or node.is_silent))
-        return NodeDisks(ways, frozenset(held))
+        if node.is_silent:
+            # Its work does not run on, as far as anybody knows, and its disks cannot be read.
+            return NodeDisks(ways)
+        held = (disk.holder for disk, way in ways if way in _HELD)
+        full_ids = (disk.holder.id for disk, way in ways if way is Way.FULL)
+        failures = self._without_room or {}
+        return NodeDisks(
+            ways,
+            held_ids=frozenset(one.id for one in held if not one.is_terminal),
+            without_room={id_: failures[id_] for id_ in full_ids},
+            overdue_ids=tuple(
+                disk.heir.id
+                for disk, way in ways
+                if way in _AWAITED and _is_overdue(self._state, disk)
+            ),
+        )
 
     def judge_all(self, key: NodeKey) -> Steps[NodeDisks]:
         """Like `judge`, with the disks that are no longer awaited although nobody has copied them."""
@@ -95,48 +129,82 @@ class Receivers:
         method = copy_method(source, has_acls=has_acls)
 
         def can_receive(node: Node) -> bool:
-            is_open = is_ready(node) and not node.is_unreachable
-            return is_open and copy_method(node, has_acls=has_acls) is method
+            is_usable = is_ready(node) and not node.is_unreachable
+            return is_usable and copy_method(node, has_acls=has_acls) is method
 
-        if method and (yield from self._has_other(disk.holder, method, can_receive)):
-            return Way.OPEN
-        has_other = yield from self._has_other(disk.holder, None, lambda _: True)
-        return Way.BLOCKED if has_other else Way.NONE
+        if not (method and (yield from self._has_other(disk, method, can_receive))):
+            has_other = yield from self._has_other(disk, None, lambda _: True)
+            return Way.BLOCKED if has_other else Way.NONE
+        if source.is_draining and not source.is_silent and is_unmarked(heir):
+            if self._without_room is None:
+                self._without_room = yield from holders_without_room(
+                    self._state, self._fleet
+                )
+            if heir.id in self._without_room:
+                return Way.FULL
+        return Way.OPEN
 
     def _has_other(
-        self, holder: Allocation, name: Hashable, is_wanted: Callable[[Node], bool]
+        self, disk: Disk, name: Hashable, is_wanted: Callable[[Node], bool]
     ) -> Steps[bool]:
         """Say whether a wanted node other than the holder's fits; `name` stands for `is_wanted`."""
-        state = self._state
+        state, fleet, (holder, heir) = self._state, self._fleet, disk
         job = state.job(holder.job_key)
         group = job.group(holder.task_group) if job else None
         if job is None or group is None:
             return False
-        fleet = self._fleet
         has_consul = needs_consul(job, group) and (
             yield from fleet.has_consul(state, job)
         )
         conditions = Conditions(
             job, group, requires_consul=has_consul, is_early=state.is_early(job)
         )
-        survey = fleet.survey(job, conditions)
-        if _is_apart(job, group):  # the answer depends on allocations too
-            found = self._found.setdefault((job.key, group.name), {})
-        else:
+        survey, distinct = fleet.survey(job, conditions), Distinct(job, group)
+        question: Hashable = name, fleet.has_acls(state)
+        if not distinct.is_asked:
             found = survey.samples(state)
-        question = name, fleet.has_acls(state)
+            if question not in found:
+                found[question] = yield from self._two_fitting(
+                    survey, job, lambda _, node: is_wanted(node)
+                )
+            return any(key != holder.node_key for key in found[question])
+        # The answer depends on the job's other allocations, but not on the instance's own.
+        # Under `distinct_hosts` alone, a holder frees only its own node, which is no answer.
+        matters = distinct.tallied or heir.node_key != holder.node_key
+        own = 1 if matters and _takes_place(state, job, heir) else 0
+        if own:
+            question = question, heir.node_key
+        found = self._found.setdefault((job.key, group.name), {})
         if question not in found:
+            places = yield from self._places_of(job, distinct)
+            places.count(heir.node_key, group.name, -own)
             found[question] = yield from self._two_fitting(
-                survey, job, group, is_wanted
+                survey,
+                job,
+                lambda key, x: is_wanted(x) and not distinct.refusal(places, key, x),
             )
+            places.count(heir.node_key, group.name, own)
         return any(key != holder.node_key for key in found[question])
+
+    def _places_of(self, job: Job, distinct: Distinct) -> Steps[Occupancy]:
+        """Return where the job's instances are, for its `distinct` constraints."""
+        state, name = self._state, (job.key, distinct.tallied)
+        if name not in self._places:
+            counts = yield from count_by_node(
+                state, job.key, partial(_takes_place, state, job)
+            )
+            places = Occupancy(state, counts)
+            for target, group_name in distinct.tallied:
+                values = yield from self._fleet.values(state, target)
+                yield from places.start_tally(target, group_name, values)
+            self._places[name] = places
+        return self._places[name]
 
     def _two_fitting(
         self,
         survey: Survey,
         job: Job,
-        group: TaskGroup,
-        is_wanted: Callable[[Node], bool],
+        is_wanted: Callable[[NodeKey, Node], bool],
     ) -> Steps[list[NodeKey]]:
         """Return up to two wanted nodes that meet the constraints: one is not any holder's own."""
         keys: list[NodeKey] = []
@@ -145,44 +213,51 @@ class Receivers:
         ):
             if count % STEP_RECORDS == 0:
                 yield
-            if not (job.is_for(node) and is_wanted(node)):
+            if not (job.is_for(node) and is_wanted(key, node)):
                 continue
-            fits = (yield from survey.check(key, node)).refusal in (
-                None,
-                *PASSING_REASONS,
-            )
-            if fits and not _is_taken(self._state, key, job, group):
+            if (yield from survey.check(key, node)).refusal in (None, *PASSING_REASONS):
                 keys.append(key)
                 if len(keys) == 2:
                     break
         return keys
 
 
-def _is_apart(job: Job, group: TaskGroup) -> bool:
-    return asks_distinct_hosts(job.constraints) or asks_distinct_hosts(
-        group.constraints
-    )
+def _takes_place(state: State, job: Job, one: Allocation) -> bool:
+    """Say whether the allocation keeps other instances away, under a `distinct` constraint.
+
+    One that a drain has stopped does so until it is replaced, or its node is eligible again.
+    Otherwise two drains would stop their instances, and then each wait for the other's node.
+    """
+    if not one.is_terminal:
+        return True
+    node, group = state.node(one.node_key), job.group(one.task_group)
+    if node is None or group is None or is_open(node):
+        return False
+    return one.is_migrating and one.is_unreplaced and one.index < group.count
+
+
+def _has_failed(heir: Allocation) -> bool:
+    return heir.client_status == FAILED and not heir.is_server_terminal
 
 
 def _is_given_up(state: State, heir: Allocation) -> bool:
-    if heir.client_status != FAILED or heir.is_server_terminal:
+    if not _has_failed(heir):
         return False
     job = state.job(heir.job_key)
     group = job.group(heir.task_group) if job else None
     policy = group.reschedule_policy if group else None
-    return not has_attempts_left(policy, heir, heir.modify_time)
+    return is_canary(heir) or not has_attempts_left(policy, heir, heir.modify_time)
 
 
-def _is_taken(state: State, key: NodeKey, job: Job, group: TaskGroup) -> bool:
-    """Say whether `distinct_hosts` keeps the group off a node.
+def _is_overdue(state: State, disk: Disk) -> bool:
+    """Say whether a drain has the failed heir replaced now, instead of waiting for its reschedule.
 
-    `distinct_property` is not looked at, and so counts as a lack of room.
+    After a failed copy, the reschedule delay keeps the copies from following each other without a
+    pause. But a deployment that has failed, or is paused, would reschedule nothing.
     """
-    if not _is_apart(job, group):
+    heir = disk.heir
+    if not _has_failed(heir) or heir.desired_transition.force_reschedule:
         return False
-    is_alone_in_job = asks_distinct_hosts(job.constraints)
-    return any(
-        one.job_key == job.key and (is_alone_in_job or one.task_group == group.name)
-        for one in state.allocations_on(key)
-        if not one.is_terminal
-    )
+    deployment = state.deployments.get(heir.deployment_id)
+    status = deployment.status if deployment else ""
+    return heir is disk.holder or status in (DEPLOYMENT_FAILED, DEPLOYMENT_PAUSED)

@@ -7,7 +7,7 @@ from typing import Final
 from nodestate.fsm.disconnects import (
     is_in_doubt,
 )
-from nodestate.fsm.ends import is_work_over
+from nodestate.fsm.ends import have_tasks_succeeded, is_work_over
 from nodestate.fsm.shutdowns import WorkView, stays
 from nodestate.model.allocation import (
     COMPLETE,
@@ -17,7 +17,7 @@ from nodestate.model.allocation import (
     StopReason,
 )
 from nodestate.model.evaluation import Trigger
-from nodestate.model.job import Job, TaskGroup
+from nodestate.model.job import Job, TaskGroup, version_key
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped
 from nodestate.planning.disconnects import Absence
 from nodestate.planning.reconciled import (
@@ -37,6 +37,7 @@ class Classified:
     """A group's allocations, sorted by what the reconciler has to do about them.
 
     - `kept` count as instances, including failed allocations that are not rescheduled now.
+      Batch work whose tasks have succeeded stays here, even if it is also among the `lost`.
     - `now` have failed and are rescheduled now; `later` need a follow-up evaluation for that.
     - `ended` are stopped batch allocations that do not run again.
     - `away` are unknown allocations that are replaced without being stopped.
@@ -148,6 +149,10 @@ def classify(
             del sets.vacated[allocation.name]
         if allocation.is_terminal:
             _classify_terminal(inputs, job, group, allocation, sets)
+        elif _has_succeeded_unheard(inputs, job, allocation):
+            sets.kept.append(allocation)
+            if not _is_awaited(inputs, allocation):
+                sets.lost.append(allocation)
         elif allocation.is_unknown and not (
             allocation.is_migrating and is_in_doubt(inputs.view, allocation)
         ):
@@ -169,6 +174,24 @@ def classify(
     if sets.ended:
         yield from sets.keep_ended()
     return sets
+
+
+def _has_succeeded_unheard(inputs: ReconcilerInput, job: Job, one: Allocation) -> bool:
+    """Say whether batch work is done, although its node fell silent before the last report."""
+    return (
+        job.type.runs_to_completion
+        and (one.is_unknown or _is_lost(inputs, one))
+        and one.version_key == version_key(job)
+        and not one.next_allocation
+        and have_tasks_succeeded(inputs.view, one)
+    )
+
+
+def _is_awaited(inputs: ReconcilerInput, unheard: Allocation) -> bool:
+    """Say whether an allocation on a silent node is not to be marked as lost yet."""
+    if stays(inputs.view, unheard) and not unheard.is_migrating:
+        return True
+    return unheard.is_unknown and inputs.absence(unheard) is not Absence.LOST
 
 
 def _classify_unknown(
@@ -213,6 +236,8 @@ def _classify_terminal(
         is_current = allocation.job_version == job.version
         if is_current and is_work_over(inputs.view, allocation):
             sets.ended.append(allocation)  # it finished before it was stopped
+    elif _has_succeeded_unheard(inputs, job, allocation):
+        sets.ended.append(allocation)
     elif _is_lost(inputs, allocation) and inputs.stopped_at_ns(allocation):
         sets.vacated[allocation.name] = allocation
     elif is_batch and allocation.job_version < job.version:
@@ -249,8 +274,10 @@ def _is_last_run(
     policy allows no rescheduling: such work must not wait for room to run again. An evaluation from
     before the stop may still place it, since the state machine stops work too (`fsm.firm_marks`).
     """
+    # Killed tasks look successful, and no report of a lost allocation's end will correct that.
+    is_successful = stopped.is_successful and not _is_lost(inputs, stopped)
     if not stopped.was_stopped_for(StopReason.MIGRATING):
-        return stopped.is_successful
+        return is_successful
     policy, evaluation = group.reschedule_policy, inputs.evaluation
     has_attempts = policy is None or policy.attempts or policy.unlimited
     # The evaluation of a dry run has no index, and stands for a new one.
@@ -262,7 +289,7 @@ def _is_last_run(
         return True
     # Killed tasks look successful until the agent reports the allocation's end, which makes them
     # fail.
-    return stopped.is_successful and stopped.is_client_terminal
+    return is_successful and stopped.is_client_terminal
 
 
 def _is_lost(inputs: ReconcilerInput, allocation: Allocation) -> bool:

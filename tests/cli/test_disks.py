@@ -130,7 +130,7 @@ async def test_a_roll_with_ignore_room_goes_on_and_the_work_finds_its_disk_again
     await fleet.add("b", Attributes=OWN_AGENT, **NO_ROOM)
     fleet.fate = lambda _: "healthy"
 
-    ran = await fleet.roll("a", "-ignore-room")
+    ran = await fleet.roll("a", "-ignore-room", "-deadline", "10s")
 
     old, new = fleet.state.allocations.values()
     assert (ran.code, fleet.rebooted, fleet.closed()) == (0, ["a"], [])

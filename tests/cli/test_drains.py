@@ -4,7 +4,7 @@ import pytest
 
 from nodestate.cli.node.drains import DEADLINE_NS_DEFAULT, reason
 from nodestate.cli.node.previews import NO_PREVIEW
-from nodestate.planning.drains import Waits
+from nodestate.planning.drain_progress import Waits
 from nodestate.wire.nodes import GroupShown
 from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node
 from tests.scripted_work import drain_view, group_drain

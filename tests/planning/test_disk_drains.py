@@ -8,21 +8,31 @@ from nodestate.model.allocation import (
     DeploymentStatus,
     TaskEvent,
     TaskState,
+    total_cpu,
 )
+from nodestate.model.batch import Parameterized
 from nodestate.model.command import MarkAllocations, SetHold
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.job import Constraint, EphemeralDisk
-from nodestate.model.node import DrainStrategy, NodeStatus
+from nodestate.model.node import DrainStrategy, NetworkResource, NodeStatus
+from nodestate.model.node_rule import Action, Repair, Step
 from nodestate.model.text import Timestamp
-from nodestate.model.versions import AWAITED_DISKS_VERSION, LATEST_VERSION
+from nodestate.model.versions import (
+    AWAITED_DISKS_VERSION,
+    DRAINED_FAILURES_VERSION,
+    LATEST_VERSION,
+    SILENT_REPAIRS_VERSION,
+)
 from nodestate.planning.disks import disk_holders, disks_on
-from nodestate.planning.drains import view_drain
+from nodestate.planning.drain_progress import view_drain
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from nodestate.planning.moves import disk_lacks
+from nodestate.planning.node_rules import step_command
 from nodestate.planning.preview import DrainSimulation, private_copy
 from nodestate.planning.receivers import Receivers
-from tests.build import NOMADS_AGENT, OWN_AGENT, new_state
+from tests.build import NOMADS_AGENT, OWN_AGENT, new_state, node_resources
+from tests.fsm.ruling import plan_rule, put_rule, report
 from tests.planning.clusters import roomy
 from tests.planning.doubting import Doubting, job
 from tests.planning.rolling import home, with_group
@@ -38,7 +48,9 @@ HOUR_S = 3600
 
 
 def machine(number, attributes=OWN_AGENT, cpu=1000):
-    return roomy(number, cpu, attributes=attributes)
+    network = NetworkResource(device="eth0", cidr=f"10.0.0.{number}/32")
+    resources = node_resources((cpu, 10_000, 10_000), networks=[network])
+    return roomy(number, attributes=attributes, node_resources=resources)
 
 
 class Copying(Doubting):
@@ -80,6 +92,9 @@ class Copying(Doubting):
     def fail_after_start(self):
         return self.report(*self.live(), client_status="failed").rest()
 
+    def send_away(self):
+        return self.do(MarkAllocations, ids=(self.old_id,)).rest()
+
     def view(self):
         return view_drain(self.state, self.key(0), self.now_ns, disks=self.disks())
 
@@ -106,8 +121,8 @@ def test_a_drain_is_complete_only_once_the_replacement_has_started():
     assert cluster.node.events[-1].details is None
 
 
-def test_a_drain_waits_for_room_for_its_disk():
-    cluster = Copying(machine(1, cpu=FULL)).drain(0).rest()
+def test_a_drain_waits_for_room_for_the_disk_of_work_that_has_stopped():
+    cluster = Copying(machine(1, cpu=FULL)).drain(0).send_away()
     assert cluster.says() == ("disk", ["room"])
 
     cluster.collect_all().add(machine(2)).rest()
@@ -131,6 +146,7 @@ def test_a_forced_drain_ends_at_once():
 
 PINNED = Constraint(l_target="${node.unique.name}", r_target="node-0", operand="=")
 APART = Constraint(operand="distinct_hosts")
+BY_NAME = Constraint(l_target="${node.unique.name}", operand="distinct_property")
 
 
 @pytest.mark.parametrize(
@@ -163,11 +179,70 @@ def test_a_drain_waits_for_no_disk_that_is_not_needed(cluster):
     assert not cluster().drain(0).rest().node.is_draining
 
 
-def test_a_drain_waits_for_no_disk_if_every_other_node_has_an_instance_already():
-    wanted = replace(job(Count=2, **MIGRATE), constraints=(APART,))
-    cluster = Copying(machine(1), wanted=wanted).start()
+@pytest.mark.parametrize("apart", [APART, BY_NAME])
+@pytest.mark.parametrize("numbers", [(0,), (0, 1)])
+def test_a_drain_waits_for_no_disk_if_every_other_node_has_an_instance_already(
+    apart, numbers
+):
+    wanted = job(Count=2, Migrate={"MaxParallel": 2}, **MIGRATE)
+    cluster = Copying(machine(1), wanted=replace(wanted, constraints=(apart,))).start()
 
-    assert not cluster.drain(0).rest().node.is_draining
+    for number in numbers:
+        cluster.drain(number)
+
+    assert not cluster.rest().state.draining_keys
+    assert len(cluster.live()) == 2 - len(numbers)
+
+
+def test_a_holder_frees_its_own_place_under_distinct_property():
+    by_datacenter = replace(BY_NAME, l_target="${node.datacenter}")
+    wanted = replace(job(**MIGRATE), constraints=(by_datacenter,))
+
+    assert Copying(machine(1), wanted=wanted).drain(0).rest().says()[1] == ["start"]
+
+
+def with_static_port():
+    ports = [{"ReservedPorts": [{"Label": "db", "Value": 5432}]}]
+    return Copying(machine(1), wanted=job(Count=2, Networks=ports, **MIGRATE)).start()
+
+
+@pytest.mark.parametrize(
+    "cluster", [lambda: Copying(machine(1, cpu=FULL)), with_static_port]
+)
+def test_work_runs_on_while_its_replacement_would_find_no_room_or_no_port(cluster):
+    cluster = cluster().drain(0, HOUR_S).rest().after(HOUR_S - 1)
+    assert cluster.says() == ("receiver", ["room"])
+    assert (cluster.old.desired_status, cluster.old.is_migrating) == ("run", False)
+
+    assert cluster.add(machine(2)).rest().says() == ("disk", ["start"])
+
+
+@pytest.mark.parametrize(
+    "rival", [job(), job(**MIGRATE), None], ids=["stateless", "disk", "same group"]
+)
+def test_a_drain_stops_no_holder_for_room_that_other_drained_work_takes(rival):
+    count = 1 if rival else 2
+    cluster = Copying(wanted=job(Count=count, Migrate={"MaxParallel": 2}, **MIGRATE))
+    if rival:
+        cluster.register(replace(rival, id="rival")).lead()
+    everything = cluster.state.allocations.values()
+    healthy = {
+        "task_states": STARTED,
+        "deployment_status": DeploymentStatus(healthy=True),
+    }
+    cluster.report(*everything, client_status="running", **healthy)
+
+    cluster.add(machine(1, cpu=total_cpu(cluster.old.allocated_resources)))
+    cluster.drain(0).rest()
+
+    assert sorted(home(one) for one in everything if not one.is_terminal) == [0, 1]
+
+
+@pytest.mark.parametrize("version", [DRAINED_FAILURES_VERSION - 1, LATEST_VERSION])
+def test_a_drain_has_a_failed_holder_replaced_without_its_delay(version):
+    cluster = Copying(machine(1), version=version).fail_after_start().drain(0).rest()
+
+    assert len(cluster.live()) == (version == LATEST_VERSION)
 
 
 def test_a_disk_that_is_being_copied_is_awaited_although_its_heir_fills_the_last_node():
@@ -293,6 +368,32 @@ def test_the_search_for_a_receiver_is_not_repeated_until_a_node_changes(monkeypa
     assert not held_ids()
 
 
+@pytest.mark.parametrize("version", [SILENT_REPAIRS_VERSION - 1, LATEST_VERSION])
+@pytest.mark.parametrize("is_silent", [True, False])
+def test_only_the_repair_of_a_silent_node_waits_for_no_disk(is_silent, version):
+    cluster = Copying(machine(1), version=version)
+    repair = job("batch")
+    cluster.register(replace(repair, id="repair", parameterized_job=Parameterized()))
+    dispatch = Repair(job_id="repair", namespace="default")
+    cluster.accept(put_rule(action=Action.DRAIN, dispatch=dispatch))
+    cluster.accept(report(cluster.key(0), False, at_ns=cluster.now_ns))
+
+    def act():
+        state, now_ns = cluster.state, cluster.now_ns
+        rule = state.node_rules["disk"]
+        (finding,) = plan_rule(state, rule, state.nodes.keys(), now_ns).findings
+        if finding.step:
+            cluster.accept(step_command(state, rule, finding, now_ns, cluster._seed()))
+        return finding.step
+
+    assert [act(), act()] == [Step.CLOSE, Step.DRAIN]
+    if is_silent:
+        cluster.lose(0)
+
+    assert cluster.rest().node.is_draining
+    assert (act() is Step.DISPATCH) is (is_silent and version == LATEST_VERSION)
+
+
 # Agents that cannot copy
 
 
@@ -357,7 +458,8 @@ def test_a_replacement_prefers_a_node_that_can_receive_its_disk(deadline_s):
     ids=["deadline", "force", "cancel", "purge", "silence"],
 )
 def test_a_replacement_waits_for_room_on_a_receiver_only_as_long_as_the_drain(end):
-    cluster = Copying(machine(1, NOMADS_AGENT), machine(2, cpu=FULL)).drain(0).rest()
+    cluster = Copying(machine(1, NOMADS_AGENT), machine(2, cpu=FULL))
+    cluster.drain(0).send_away()
     (blocked,) = cluster.evaluations("blocked")
     assert DISK_CANNOT_FOLLOW in blocked.failed_tg_allocs["g"].constraint_filtered
 
@@ -376,6 +478,8 @@ def test_a_drain_lets_no_replacement_start_away_from_a_disk_that_cannot_be_copie
         ([machine(1)], HOUR_S, "moves", False),
         ([machine(1, NOMADS_AGENT)], HOUR_S, "moves", True),
         ([machine(1, NOMADS_AGENT)], 0, "stays", True),
+        ([machine(1, cpu=FULL)], HOUR_S, "no_room", True),
+        ([machine(1, cpu=FULL)], 0, "no_room", True),
     ],
 )
 def test_a_preview_says_that_work_is_held_back(others, deadline_s, fate, is_held):

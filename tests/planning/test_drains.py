@@ -32,17 +32,19 @@ from nodestate.model.job import (
 from nodestate.model.node import DrainStrategy
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import HEALTHY_DRAINS_VERSION, LATEST_VERSION
+from nodestate.planning.drain_progress import (
+    DrainingGroup,
+    DrainProgress,
+    Waits,
+    view_drain,
+)
 from nodestate.planning.drains import (
     DRAINS_PER_COMMAND_MAX,
     MARKS_PER_COMMAND_MAX,
-    DrainingGroup,
     DrainPlan,
-    DrainProgress,
     WaitingDrains,
-    Waits,
     drain_commands,
     plan_drains,
-    view_drain,
 )
 from nodestate.planning.guard import Guard, of_job, of_node
 from nodestate.planning.moves import Lack, Missing

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from nodestate.model.job import Constraint, JobType, MigrateStrategy, ReschedulePolicy
 from nodestate.model.versions import OLDEST_LIVE_VERSION, PERMITS_VERSION
-from nodestate.planning.drains import view_drain
+from nodestate.planning.drain_progress import view_drain
 from nodestate.planning.moves import missing_work
 from nodestate.planning.preview import TURN_WORK_MIN, preview_in_turns, private_copy
 from tests.build import SECOND_NS, set_version

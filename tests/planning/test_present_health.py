@@ -21,7 +21,7 @@ from nodestate.model.command import (
 from nodestate.model.job import JobType
 from nodestate.model.versions import LATEST_VERSION, PRESENT_HEALTH_VERSION
 from nodestate.planning import roster
-from nodestate.planning.drains import view_drain
+from nodestate.planning.drain_progress import view_drain
 from nodestate.planning.moves import missing_work
 from tests.build import new_state
 from tests.planning.clusters import roomy

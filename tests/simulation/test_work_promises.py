@@ -3,13 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.checkers.replacements import shown_as_live, unexplained_gaps
+from cluster.checkers.replacements import repeated_work, shown_as_live, unexplained_gaps
 from cluster.checkers.rollouts import check_entry
 from nodestate.fsm.state import State
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.allocation import STOP, StopReason, TaskEvent, TaskState
 from nodestate.model.command import UpdateEvaluations
-from nodestate.model.event import AllocationUpdated, StateRestored
+from nodestate.model.event import AllocationPlaced, AllocationUpdated, StateRestored
 from tests.planning.rolling import running
 
 NOTHING = UpdateEvaluations(at_ns=0, changes=())
@@ -65,15 +65,18 @@ def test_an_ended_allocation_without_replacement_or_evaluation_is_found(kind, st
         ("service", "lost", "dead", TaskEvent(type="Terminated"), 1),
     ],
 )
-def test_only_lost_batch_work_that_was_done_needs_no_replacement(
+def test_only_lost_batch_work_that_was_done_must_get_no_replacement(
     kind, status, task_state, event, count
 ):
     cluster = running(job(kind))
-    tasks = {"t": TaskState(state=task_state, events=(event,))}
+    tasks = {"app": TaskState(state=task_state, events=(event,))}
+    old = cluster.live()[0]
+    placed = AllocationPlaced(replace(old, id="new", previous_allocation=old.id))
 
-    events = change(cluster, cluster.live()[0], client_status=status, task_states=tasks)
+    events = change(cluster, old, client_status=status, task_states=tasks)
 
     assert len([*unexplained_gaps(cluster.state, events)]) == count
+    assert len([*repeated_work(cluster.state, [placed])]) == 1 - count
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])

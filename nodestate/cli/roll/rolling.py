@@ -55,8 +55,8 @@ restarting one of them."""
 RECEIVER_S_MAX: Final = 15.0
 """How long a drain without a deadline may hold work back, as while a receiver is unreachable."""
 _NO_RECEIVER: Final = (
-    "no eligible node can receive the disks of its work: make such a node eligible, "
-    "or give -deadline"
+    "no eligible node can receive the disks of its work: make a node with room "
+    "eligible, or give -deadline"
 )
 SUSPICION_S_MAX: Final = 60.0
 """How long a roll waits for an unreachable node that may have room for the drained allocations."""

@@ -49,6 +49,19 @@ def update(world):
         )
 
 
+def update_to_fail(world):
+    """Let the new version's first task fail before it is healthy, which fails the deployment."""
+    if not world.job.stop:
+        yield "the task is changed, and fails at once", _update_to_fail
+
+
+def _update_to_fail(world):
+    world.submit(revision=revision_of(world.job) + 1)
+    world.fails_next_start = True
+    world.rest()
+    world.fails_next_start = False
+
+
 def scale_and_update(world):
     revision = revision_of(world.job) + 1
     for count, text in _other_counts(world):
@@ -345,6 +358,23 @@ def _end_task(id_, task, world):
     world.tell(world.state.allocations[id_])
 
 
+def end_unheard(world):
+    """Report a batch task's end, and fall silent before the report of the allocation's end."""
+    heard = [x for x in world.running() if world.machines[home(x)] is Machine.UP]
+    for one in _chosen(world, heard) if world.scene.is_batch else ():
+        # A task that its agent has killed starts again if the node takes the work back.
+        for task, end in ((Task.FINISHED, "finishes"), (Task.AWAITS_BOOT, "is killed")):
+            text = f"the task of {label(one)} {end} and its node falls silent"
+            yield text, partial(_end_unheard, one.id, task)
+
+
+def _end_unheard(id_, task, world):
+    one = world.state.allocations[id_]
+    world.tasks[id_] = task
+    world.report_task_end(one)
+    _fall_silent(home(one), 0, world)
+
+
 def fail_copy(world):
     for one in _chosen(world, world.copying()):
         yield f"the copy for {label(one)} fails", methodcaller("fail_copy", one.id)
@@ -418,6 +448,6 @@ TROUBLES = (
 ENDINGS = (reopen, cancel_drain, release, give_up, back, back_with_report, boot)
 """The kinds of events that are possible only after one of the `TROUBLES`."""
 NODE_EVENTS = (*TROUBLES, *ENDINGS)
-TASK_EVENTS = (end, fail, fail_copy, alloc_stop)
-TAKING_TIME = (long_silence, minute, hour)
+TASK_EVENTS = (end, fail, end_unheard, fail_copy, alloc_stop)
+TAKING_TIME = (update_to_fail, long_silence, minute, hour)
 """The kinds of events during which the leader comes to rest, and which are in no race."""

@@ -9,8 +9,12 @@ from enum import StrEnum
 from itertools import pairwise
 
 from nodestate.model.allocation import StopReason
-from nodestate.model.command import CompleteDrains, EvaluateJob
-from nodestate.model.event import NodeDrainUpdated
+from nodestate.model.command import CompleteDrains, EvaluateJob, MarkAllocations
+from nodestate.model.event import (
+    AllocationChanged,
+    AllocationReported,
+    NodeDrainUpdated,
+)
 from tests.planning.clusters import JOB
 from tests.planning.rolling import home
 from tests.planning.stories.world import (
@@ -20,6 +24,7 @@ from tests.planning.stories.world import (
     Machine,
     Task,
     is_canary,
+    is_known_as_dead,
     label,
     revision_of,
 )
@@ -45,6 +50,8 @@ class Promise(StrEnum):
     WHOLE_DISK = "a replacement starts on the whole disk"
     HANDED_OVER = "no node goes with a disk that is still needed"
     DRAINED = "a drain waits for nothing that is not needed"
+    RUNS_ON = "a drain stops no allocation whose disk has nowhere to go"
+    SYSTEM_LAST = "a system job stops after the disks have left"
     SYSTEM = "a system job runs once on each open node"
     DEPLOYED = "a deployment succeeds if all is healthy"
 
@@ -67,11 +74,18 @@ class Referee:
     """The canaries that ran on a node that the servers heard, when the world last came to rest."""
     sent_away: frozenset[str] = frozenset()
     """The allocations that an `alloc stop` or an operator's drain has told to leave."""
+    heard_dead: frozenset[str] = frozenset()
+    """The allocations that were reported as running, with a task that had ended."""
 
     def fork(self):
         return replace(self, instances=self.instances.copy())
 
     def see_entry(self, world, command, events):
+        for one in (x.allocation for x in events if isinstance(x, AllocationReported)):
+            # The replacement of work that was sent away may be placed already.
+            is_wanted = one.client_status == "running" and not one.is_migrating
+            if is_wanted and is_known_as_dead(one):
+                self.heard_dead |= {one.id}
         if world.state.draining_keys:
             self.sent_away |= {
                 one.id
@@ -80,12 +94,32 @@ class Referee:
                 and not one.is_terminal
                 and world.is_drained_by_operator(home(one))
             }
+        if isinstance(command, MarkAllocations) and command.is_drain:
+            for event in events:
+                if isinstance(event, AllocationChanged):
+                    self._check_drained(world, event.allocation)
         if isinstance(command, CompleteDrains):
             for node in (x.node for x in events if isinstance(x, NodeDrainUpdated)):
                 number = int(node.name.removeprefix("node-"))
                 is_awaited = any(hold.wait for hold in node.holds or ())
                 if not (is_awaited or node.events[-1].details):  # the deadline's note
                     self._check_handed_over(world, number, "'s drain is complete")
+
+    def _check_drained(self, world, one):
+        """Check an allocation that a drain has just told to leave, unless its deadline has passed."""
+        number = home(one)
+        if not (world.scene.migrates and _is_held_back(world, one)):
+            return
+        if any(hold.wait for hold in world.node(number).holds or ()):
+            return  # the disks wait for the node's boot
+        needed = self.needed_disks(world, number)
+        if one.job_key == SYSTEM_JOB and needed:
+            raise BrokenPromiseError(
+                Promise.SYSTEM_LAST, f"{label(one)} leaves before {label(needed[0])}"
+            )
+        is_running = world.tasks.get(one.id) is Task.RUNS
+        if is_running and one in needed and not _has_receiver(world, number):
+            raise BrokenPromiseError(Promise.RUNS_ON, f"{label(one)} is stopped")
 
     def see_shutdown(self, world, number):
         """Check that a machine which goes for good has handed over what another can take.
@@ -107,8 +141,7 @@ class Referee:
 
     def needed_disks(self, world, number):
         """Return the allocations on a node whose `migrate` disk no other node has yet."""
-        has_other_node = len(world.state.nodes) > 1
-        if not (world.scene.migrates and has_other_node) or world.job.stop:
+        if not world.scene.migrates or world.job.stop:
             return []
         wanted = _numbers(world.live())
         excused = _excused_numbers(world) if world.scene.is_batch else ()
@@ -117,9 +150,20 @@ class Referee:
             disks = self._disks(world, index)
             latest = [one for one in disks if not one.is_terminal] or disks[-1:]
             is_wanted = index in wanted or len(wanted) < world.count
-            if is_wanted and all(home(one) == number for one in latest):
+            is_here = all(home(one) == number for one in latest)
+            if is_wanted and is_here and self._has_other_node(world, number, index):
                 needed += latest
         return needed
+
+    def _has_other_node(self, world, number, index):
+        """Say whether a node other than `number` meets the constraints of an instance."""
+        numbers = range(len(world.machines))
+        others = {one for one in numbers if one != number and world.node(one)}
+        if world.scene.is_apart:
+            for other in self.instances.keys() - {index}:
+                disks = self._disks(world, other)
+                others -= {home(x) for x in disks if x.client_status != "failed"}
+        return bool(others)
 
     def see_plan(self, world, plan, *, is_stale):
         for placement in plan.placements:
@@ -231,7 +275,9 @@ class Referee:
                     Promise.ONCE, f"{label(new)} starts while {label(old)} runs"
                 )
             # Any new version runs finished work again. So may the silence of the work's node.
-            is_done = task is Task.FINISHED and old.client_status == "complete"
+            is_done = task is Task.FINISHED and (
+                old.client_status == "complete" or old.id in self.heard_dead
+            )
             if world.scene.is_batch and is_done and old.version_key == new.version_key:
                 raise BrokenPromiseError(
                     Promise.STAYS_FINISHED,
@@ -418,13 +464,24 @@ def _check_drains(world):
     for number, name in enumerate(NODE_NAMES[: len(world.machines)]):
         node = world.node(number)
         is_empty = all(one.is_client_terminal for one in world.on(number))
-        if (
-            node
-            and node.drain
-            and is_empty
-            and not world.referee.needed_disks(world, number)
-        ):
+        if not (node and node.drain):
+            continue
+        needed = world.referee.needed_disks(world, number)
+        if is_empty and not needed:
             raise BrokenPromiseError(Promise.DRAINED, f"{name} is still draining")
+        for one in needed:
+            has_failed = one.client_status == "failed" and not one.next_allocation
+            if has_failed and world.is_heard(one) and _has_receiver(world, number):
+                raise BrokenPromiseError(
+                    Promise.DRAINED, f"{name} waits, and {label(one)} is not replaced"
+                )
+        is_idle = all(one.is_terminal for one in world.allocations()) and all(
+            one.is_terminal for one in world.state.evaluations.values()
+        )
+        if needed and is_idle and world.is_heard(needed[0]):
+            raise BrokenPromiseError(
+                Promise.DRAINED, f"{name} waits for a copy that nothing will begin"
+            )
 
 
 def _check_surplus(world):

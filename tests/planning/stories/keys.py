@@ -8,7 +8,12 @@ raises no false alarm.
 from bisect import bisect
 
 from tests.planning.clusters import JOB
-from tests.planning.stories.world import DISK_SILENCE_NS, is_canary, revision_of
+from tests.planning.stories.world import (
+    DISK_SILENCE_NS,
+    is_canary,
+    is_known_as_dead,
+    revision_of,
+)
 from tests.planning.works import SECOND_NS
 
 
@@ -89,7 +94,7 @@ def _of_allocation(world, one, places, job_indexes):
         (one.name, one.node_name, one.job_version, world.tasks.get(one.id)),
         one.job_create_index == world.job.create_index,
         (one.desired_status, one.desired_description, one.desired_transition),
-        (one.client_status, one.is_healthy, is_canary(one)),
+        (one.client_status, one.is_healthy, is_canary(one), is_known_as_dead(one)),
         (bool(one.waits_for), bool(one.followup_eval_id), bool(one.alloc_states)),
         tuple(
             map(

@@ -19,6 +19,7 @@ from tests.planning.stories.events import (
     close,
     drain,
     end,
+    end_unheard,
     fail,
     fail_copy,
     force_drain,
@@ -38,6 +39,7 @@ from tests.planning.stories.events import (
     timer,
     update,
     update_in_place,
+    update_to_fail,
 )
 
 
@@ -62,8 +64,12 @@ class Scene:
     migrates: bool = False
     nomads_node: int | None = None
     """The node, if any, whose agent is Nomad's, and so exchanges no disk with the others."""
+    is_apart: bool = False
+    """Whether `distinct_property` allows each node only one instance."""
     has_system_job: bool = False
     has_canary: bool = False
+    has_update: bool = False
+    """Whether the group has an `update` block, so that a failed deployment reschedules nothing."""
     has_attempts: bool = True
     may_disconnect: bool = False
     stops_when_cut_off: bool = False
@@ -157,6 +163,31 @@ _DEEPER = (
         ),
         depth=3,
         **GROUPS["migrate"],
+    ),
+    Scene(
+        "migrate-apart",
+        (drain, close, reopen, fail, timer),
+        depth=3,
+        rooms=(1, 1),
+        is_apart=True,
+        **GROUPS["migrate"],
+    ),
+    Scene(
+        "migrate-failures",
+        (update_to_fail, drain, fail, fail_copy, timer),
+        depth=4,
+        rooms=(1, 1),
+        count=1,
+        has_update=True,
+        has_system_job=True,
+        **GROUPS["migrate"],
+    ),
+    Scene(
+        "batch-unheard-ends",
+        (end_unheard, end, force_drain, back, minute),
+        depth=3,
+        rooms=(1, 1),
+        is_batch=True,
     ),
     Scene(
         "canary-shutdowns",

@@ -15,7 +15,8 @@ from nodestate.model.job import JobKey
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.planning.disks import disk_holders
-from nodestate.planning.drains import WaitingDrains, view_drain
+from nodestate.planning.drain_progress import view_drain
+from nodestate.planning.drains import WaitingDrains
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.preview import private_copy
 from nodestate.planning.receivers import Receivers
@@ -80,6 +81,7 @@ class World(Doubting):
         self.tasks = {}
         self.copies = {}
         """By allocation, when the copy of its disk will be whole."""
+        self.fails_next_start = False
         self.submit(count=scene.count, revision=0, priority=50)
         if scene.has_system_job:
             self.register(_system_job())
@@ -305,7 +307,8 @@ class World(Doubting):
                 self.copies[one.id] = copied_at_ns
                 return
         self.referee.see_start(self, one, source)
-        self.tasks[one.id] = Task.RUNS
+        self.tasks[one.id] = Task.FAILED if self.fails_next_start else Task.RUNS
+        self.fails_next_start = False
 
     def _source_of(self, one):
         """Return the allocation whose disk the servers would pass on, if its data can come."""
@@ -378,7 +381,12 @@ class World(Doubting):
         elif one.client_status == "unknown":
             self.report(one, client_status="pending")
 
-    def _report_end(self, one, event):
+    def report_task_end(self, one):
+        """Report that the task has finished or was killed, but that the allocation still runs."""
+        kind = "Terminated" if self.tasks[one.id] is Task.FINISHED else "Killed"
+        self._report_end(one, TaskEvent(type=kind), "running")
+
+    def _report_end(self, one, event, status="complete"):
         has_failed = event.exit_code != 0
         state = TaskState(
             state="dead",
@@ -387,8 +395,14 @@ class World(Doubting):
             finished_at=Timestamp(self.now_ns),
             events=(event,),
         )
-        status = "failed" if has_failed else "complete"
-        self.report(one, client_status=status, task_states={"app": state})
+        status = "failed" if has_failed else status
+        is_judged = has_failed and self.scene.has_update and not one.is_healthy
+        self.report(
+            one,
+            client_status=status,
+            deployment_status=DeploymentStatus(healthy=False) if is_judged else None,
+            task_states={"app": state},
+        )
 
 
 def new_scheduling(evaluation):
@@ -402,6 +416,11 @@ def revision_of(job):
 
 def is_canary(allocation):
     return bool(allocation.deployment_status and allocation.deployment_status.canary)
+
+
+def is_known_as_dead(allocation):
+    """Say whether the servers have heard of the task's end."""
+    return any(one.state == "dead" for one in (allocation.task_states or {}).values())
 
 
 def label(allocation):
@@ -431,8 +450,11 @@ def _job(scene, count, revision, priority):
             "DelayFunction": "constant",
         },
     }
-    if scene.has_canary:
-        group["Update"] = {"Canary": 1}
+    if scene.has_canary or scene.has_update:
+        group["Update"] = {"Canary": int(scene.has_canary)}
+    if scene.is_apart:
+        spread = {"LTarget": "${node.unique.name}", "Operand": "distinct_property"}
+        group["Constraints"] = [spread]
     if scene.may_disconnect:
         group["MaxClientDisconnect"] = 1800 * SECOND_NS
     if scene.stops_when_cut_off:

@@ -34,7 +34,7 @@ from nodestate.model.start_first import why_stateful
 from nodestate.model.steps import Steps, mapped
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
 from nodestate.planning.disks import is_copied
-from nodestate.planning.drains import DrainingGroup, Waits, view_drain
+from nodestate.planning.drain_progress import DrainingGroup, Waits, view_drain
 from nodestate.planning.gaps import Gap, Verdict
 from nodestate.planning.moves import Missing, missing_work
 from nodestate.planning.preview import (

@@ -22,7 +22,7 @@ from nodestate.model.node import DrainStrategy
 from nodestate.model.node_rule import OWNER_PREFIX
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, excerpt
-from nodestate.planning.drains import view_drain
+from nodestate.planning.drain_progress import view_drain
 from nodestate.planning.room import has_room
 from nodestate.planning.roster import Roster
 from nodestate.planning.views import JobViews

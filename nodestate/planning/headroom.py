@@ -1,0 +1,151 @@
+"""Finds the running allocations with a `migrate` disk whose replacements would find no room.
+
+A drain asks before it stops one. All work on draining nodes competes for the same room, so its
+placements are tried together. The scheduler may yet choose other nodes, or give the room to a job
+that is submitted meanwhile.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Hashable
+from copy import copy
+
+from nodestate.fsm.allocations import is_expendable
+from nodestate.fsm.capacity import Usage
+from nodestate.fsm.drains import is_unmarked, work_to_drain
+from nodestate.fsm.state import State
+from nodestate.model.allocation import DISK_CANNOT_FOLLOW, Allocation, AllocMetric
+from nodestate.model.job import Job, JobKey, JobType, TaskGroup
+from nodestate.model.node import Node, NodeKey
+from nodestate.model.steps import STEP_RECORDS, Steps, ordered
+from nodestate.planning.disks import copy_method, disks_on, is_copied
+from nodestate.planning.fleet import FleetCache
+from nodestate.planning.guard import of_job
+from nodestate.planning.occupancy import GroupCounts
+from nodestate.planning.placement import NodeSelector
+from nodestate.planning.ranking import Distinct
+from nodestate.planning.reconciled import BY_CREATION
+
+
+def holders_without_room(
+    state: State, fleet: FleetCache
+) -> Steps[dict[str, AllocMetric]]:
+    """Return, by id, the holders on draining nodes that find no room, each with the reasons.
+
+    Holders come last, because a drain stops the other work whether or not it finds room. The state
+    may change between steps.
+    """
+    others: list[Allocation] = []
+    holders: list[Allocation] = []
+    for key in list(state.draining_keys):
+        yield
+        holder_ids = {disk.holder.id for disk in disks_on(state, key)}
+        for one in work_to_drain(state, key):
+            if is_unmarked(one) and one.job_type is JobType.SERVICE:
+                (holders if one.id in holder_ids else others).append(one)
+            elif _awaits_placement(state, one):
+                others.append(one)
+    trial = _Trial(state, fleet)
+    for one in (yield from ordered(others, BY_CREATION)):
+        yield from trial.place(one, has_disk=False)
+    failures: dict[str, AllocMetric] = {}
+    for one in (yield from ordered(holders, BY_CREATION)):
+        if failure := (yield from trial.place(one, has_disk=True)):
+            failures[one.id] = failure
+    return failures
+
+
+def _awaits_placement(state: State, one: Allocation) -> bool:
+    """Say whether the allocation was told to leave, and the scheduler has yet to replace it."""
+    if one.next_allocation or one.job_type.runs_on_every_node:
+        return False
+    is_sent = one.is_migrating or one.desired_transition.force_reschedule is True
+    return is_sent and bool(state.open_evaluations_by_job.count(one.job_key))
+
+
+def count_by_node(
+    state: State, key: JobKey, counts: Callable[[Allocation], bool]
+) -> Steps[GroupCounts]:
+    """Count a job's allocations for which `counts` is true. The state may change between steps."""
+    found: GroupCounts = {}
+    for number, id_ in enumerate(list(state.allocations_by_job.group(key)), 1):
+        one = state.allocations.get(id_)
+        if one is not None and counts(one):
+            by_node = found.setdefault(one.task_group, {})
+            by_node[one.node_key] = by_node.get(one.node_key, 0) + 1
+        if number % STEP_RECORDS == 0:
+            yield
+    return found
+
+
+class _Trial:
+    """Places the replacements of several jobs' allocations, on paper."""
+
+    def __init__(self, state: State, fleet: FleetCache) -> None:
+        # A search relies on nodes that do not change, and the fleet's caches on their index.
+        self._state = view = copy(state)
+        view.nodes = view.ordinary_nodes = state.ordinary_nodes.copy()
+        view.indexes = state.indexes.copy()
+        self._fleet = fleet
+        self._usages: dict[NodeKey, Usage] = {}
+        self._selectors: dict[JobKey, NodeSelector] = {}
+        self._placed: Counter[Hashable] = Counter()
+        self._failures: dict[Hashable, AllocMetric] = {}
+
+    def place(self, one: Allocation, *, has_disk: bool) -> Steps[AllocMetric | None]:
+        """Take room for the allocation's replacement, or return why there is none."""
+        yield
+        guard, job = self._fleet.guard, self._state.job(one.job_key)
+        group = job.group(one.task_group) if job and not job.stop else None
+        node = self._state.node(one.node_key)
+        if not (job and group and node) or guard.skips(of_job(job.key)):
+            return None
+        with guard.around(of_job(job.key)):
+            return (yield from self._place(job, group, one, node if has_disk else None))
+        return None
+
+    def _place(
+        self, job: Job, group: TaskGroup, one: Allocation, source: Node | None
+    ) -> Steps[AllocMetric | None]:
+        has_acls = self._fleet.has_acls(self._state)
+
+        def why_skipped(_: NodeKey, node: Node) -> str:
+            can_follow = source is None or is_copied(source, node, has_acls=has_acls)
+            return "" if can_follow else DISK_CANNOT_FOLLOW
+
+        # A group's allocations are alike, so a pass needs only as many searches as may move at
+        # once. But under `distinct_property`, each frees a place for its own node's value.
+        way = source and (
+            copy_method(source, has_acls=has_acls),
+            source.id if Distinct(job, group).tallied else "",
+        )
+        kind = job.key, group.name, way
+        if kind in self._failures:
+            return self._failures[kind]
+        if is_unmarked(one) and not is_expendable(one):
+            if self._placed[kind] >= (
+                group.migrate.max_parallel if group.migrate else 0
+            ):
+                return None
+            self._placed[kind] += 1
+        selector = yield from self._selector(job)
+        selector.stop(one)
+        choice = yield from selector.choose(group, why_skipped=why_skipped)
+        if choice.selected is not None:
+            return None
+        if source:
+            selector.keep(one)
+        self._failures[kind] = choice.metrics
+        return choice.metrics
+
+    def _selector(self, job: Job) -> Steps[NodeSelector]:
+        if job.key not in self._selectors:
+            state = self._state
+            counts = yield from count_by_node(
+                state, job.key, lambda x: not x.is_terminal
+            )
+            selector = NodeSelector(
+                state, job, counts, seed=job.key, fleet=self._fleet, usages=self._usages
+            )
+            yield from selector.prepare()
+            self._selectors[job.key] = selector
+        return self._selectors[job.key]
