@@ -14,7 +14,7 @@ from typing import Final, override
 
 from cluster.checkers.hosts import GRAIN_S, HostJudge
 from cluster.checkers.raft import Judge, Violation
-from cluster.simulation.machine import SimulatedRun
+from cluster.simulation.machine import WRITER, SimulatedRun
 from cluster.workload import operations as ops
 from cluster.workload.jobs import DATACENTER
 from nodestate.agents.tasks import DEAD, TERMINATED
@@ -24,6 +24,8 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     LOST,
+    STARTS_EMPTY,
+    TASK_EVENTS_MAX,
     TIMED_OUT,
     Allocation,
     StopReason,
@@ -40,6 +42,7 @@ DONE: Final = "batch work is a success only if it ran to its end, and else runs 
 ONCE: Final = "batch work that is known to be done does not run again"
 STICKY: Final = "a sticky disk survives each replacement on its node, and a reboot"
 RESTORED: Final = "a restore deletes no sticky disk, and restored work finds its data"
+ROWS: Final = "no row on a migrate disk is lost in silence"
 SEEN: Final = "no end is reported that did not happen"
 
 FIRST_BEAT_S_MAX: Final = 3.0
@@ -113,6 +116,11 @@ class InstanceJudge:
         self._forgotten: dict[SimulatedRun, _Life] = {}
         """The task processes whose data was on a sticky disk when a restore removed their
         allocation."""
+        self._last_rows: dict[tuple[str, str], set[str]] = defaultdict(set)
+        """By instance, the rows after which nothing was written. Each start on an empty disk adds
+        one."""
+        self._emptied: set[_Life] = set()
+        """The allocations that have started without their instance's rows, and have yet to say so."""
         self._ordered: set[tuple[type, str]] = set()
         self._last_counts: dict[JobKey, int] = {}
         """The kinds of request that operators have made, each with the name of its node or job."""
@@ -155,6 +163,7 @@ class InstanceJudge:
             elif new is not old:
                 self._note_reconnect(life, old, live_ids)
                 self._check_ends(life)
+                self._check_told_empty(life)
                 self._check_loss(life, old)
                 self._check_reboot(life, old)
                 if old.client_status != COMPLETE == new.client_status:
@@ -364,6 +373,8 @@ class InstanceJudge:
         if last is not None and life.group.ephemeral_disk.sticky:
             self._check_disk(life, last)
             self._check_restored_disk(life)
+        if life.group.ephemeral_disk.migrate and run.task == WRITER:
+            self._check_rows(life, run)
         self._judge.counts["starts after a move judged"] += (
             last is not None and self._lives[last.allocation_id].host is not host
         )
@@ -454,6 +465,57 @@ class InstanceJudge:
         )
         if last not in folders.written[life.record.id]:
             life.host.blame(STICKY, f"{life} lacks the data of {before}")
+
+    def _check_rows(self, life: _Life, run: SimulatedRun) -> None:
+        """Check that a process on a `migrate` disk goes on from the last row that was written.
+
+        It must never go on from an older copy, not even after a restore. If its disk is empty, an
+        event has to say so (`_check_told_empty`), unless the instance begins anew.
+        """
+        last_rows, found = self._last_rows[instance_of(life.record)], run.found_rows
+        if found:
+            is_moved = not found[-1].startswith(f"{life.host.machine.name}/")
+            self._judge.counts["rows judged after a copy"] += is_moved
+            if found[-1] not in last_rows:
+                life.host.blame(ROWS, f"{life} goes on from the old row {found[-1]}")
+            last_rows.discard(found[-1])
+        elif last_rows and not self._begins_anew(life):
+            self._emptied.add(life)
+        last_rows.add(run.row)
+
+    def _begins_anew(self, life: _Life) -> bool:
+        """Say whether an allocation is due no row, although its instance has written some."""
+        lives = self._instances[instance_of(life.record)]
+        end = lives.index(life)
+        writers = [
+            place
+            for place, one in enumerate(lives[:end])
+            if any(run.task == WRITER for run in one.host.runs(one.record.id))
+        ]
+        chain = lives[max(writers, default=0) : end + 1]
+        # Work that the servers have forgotten or collected has no successor. The restore says so.
+        is_forgotten = any(one.is_undone or one.is_collected for one in chain)
+        return (
+            (is_forgotten and not life.record.previous_allocation)
+            or any(one.is_canary for one in chain)
+            or self._is_no_replacement(life, chain)
+        )
+
+    def _check_told_empty(self, life: _Life) -> None:
+        """Check that the first report of a start without the instance's rows has the event."""
+        task = (life.record.task_states or {}).get(WRITER)
+        if life not in self._emptied or task is None or not task.started_at.ns:
+            return
+        self._emptied.remove(life)
+        events = task.events or ()
+        if any(one.display_message.startswith(STARTS_EMPTY) for one in events):
+            self._judge.count("empty disks judged")
+        elif len(events) < TASK_EVENTS_MAX and not life.host.may_lack_record(
+            life.record.id
+        ):
+            life.host.blame(
+                ROWS, f"{life} starts on an empty disk, and no event says so"
+            )
 
     def _chain_from_canary(self, life: _Life) -> list[_Life]:
         """Return a canary and its successors up to `life`.

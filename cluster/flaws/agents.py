@@ -20,7 +20,7 @@ from cluster.checkers.hosts import (
     ORDERLY,
     UNLISTED,
 )
-from cluster.checkers.instances import ALONE, DONE, ONCE, SEEN, STICKY
+from cluster.checkers.instances import ALONE, DONE, ONCE, ROWS, SEEN, STICKY
 from cluster.checkers.jobs import DRAINS
 from cluster.checkers.names import UNANSWERED
 from cluster.flaws.catalogue import Patches, flaw, instead_of
@@ -264,6 +264,16 @@ def names_no_predecessor(real: Any, **fields: Any) -> Any:
 def takes_over_no_disk(patch: Patches) -> None:
     """The agent leaves a sticky disk with the allocation that is replaced."""
     patch.put(Lineage, "disk_sources", lambda *_: [])
+
+
+@flaw(ROWS, AGENTS, 0)
+def copies_no_disk(patch: Patches) -> None:
+    """The agent starts a replacement without its `migrate` disk, and says nothing."""
+
+    async def copy_nothing(*_: object) -> None:
+        pass
+
+    patch.put(HostAgent, "_copy_disk", copy_nothing)
 
 
 @flaw(STICKY, AGENTS, 0)

@@ -8,8 +8,8 @@ hooks, sidecars, services, restart policies and time limits. Agents crash around
 machines reboot and lose power, disks fail, files are damaged, and servers vanish or forget state.
 
 Half of the seeds are about moving allocations instead: work that is slow to stop, or has state,
-meets drains, reboots and hangs, often without spare capacity. Every twentieth seed restarts an
-agent while it stops tasks for `stop_on_client_after`.
+meets drains, reboots and hangs, often without spare capacity. In half of those, the disks
+migrate. Every twentieth seed restarts an agent while it stops tasks for `stop_on_client_after`.
 
 The checkers `hosts`, `instances`, `fences` and `names` in `cluster.checkers` judge these scenarios.
 The scheduler is judged in the other families.
@@ -185,6 +185,7 @@ NAME_FAULTS: Final = (
     *("servers", "restore", "damage"),
     *("partition end|reboot|crash", "disk partition end", "partition damage"),
 )
+MIGRATE_SEEDS_EVERY: Final = 4
 FENCE_SEEDS_EVERY: Final = 20
 FENCE_GRACE_S: Final = 10.0
 """The default of `heartbeat_grace_s`. An agent that stops a task for `stop_on_client_after` first
@@ -206,6 +207,8 @@ def draw_hosts(seed: int, server_count: int | None) -> Scenario:
         drawn = list(draw.with_names(drawn))
     if rng.choice(_EITHER):
         drawn = [_with_limit(one, rng) for one in drawn]
+    if isinstance(draw, _DrawMoves) and seed % MIGRATE_SEEDS_EVERY == 1:
+        drawn = list(draw.with_migration(drawn))
     drawn.sort(key=lambda one: one.at_ms)
     hangs = (one for one in drawn if isinstance(one, ops.Hang))
     return Scenario(
@@ -437,6 +440,34 @@ class _DrawMoves(_Draw):
             for name in rng.choices(incidents, k=rng.randint(1, 2)):
                 yield from self._incident(name, rng.choice(self._nodes), at_ms)
                 at_ms += rng.choice(GAPS_MS)
+
+    def with_migration(
+        self, drawn: Sequence[Step | ops.Operation]
+    ) -> Iterator[Step | ops.Operation]:
+        """Yield the steps in `drawn`, with sticky disks that migrate.
+
+        One more such job is small enough to fit anywhere. The nodes are drained in turn, so that
+        this job moves and may move back, and a restore may undo those moves.
+        """
+        rng = self._rng
+        for one in drawn:
+            if isinstance(one, ops.AddMachine):
+                yield replace(one, copies_disks=True)
+            elif isinstance(one, ops.RunTasks) and one.kind != "system":
+                yield replace(one, migrates=one.is_sticky)
+            else:
+                yield one
+        writer = ops.TaskPlan(name="main", command=f"task {rng.choice(STOPS)}".strip())
+        request = self._request(BEGINNING_MS)
+        yield ops.RunTasks(
+            **request, job="db", is_sticky=True, migrates=True, tasks=(writer,)
+        )
+        at_ms = 2 * BEGINNING_MS + rng.choice(GAPS_MS)
+        if rng.choice(_EITHER):
+            yield ops.SaveState(**self._request(at_ms - 500))
+            yield ops.RestoreState(**self._request(at_ms + rng.randrange(2000, 18_000)))
+        for turn, node in enumerate(self._nodes):
+            yield from self._incident("evacuate", node, at_ms + turn * 7000)
 
     def _machines(self, *, is_full: bool) -> Iterator[ops.AddMachine]:
         """Yield the machines; with `is_full` they have just enough CPU for the drawn jobs."""

@@ -238,7 +238,7 @@ class Uplink:
     async def socket(self, address: str, request: Request) -> End:
         """Open a WebSocket to a server, and return the agent's end.
 
-        The socket carries only pings, since the lab calls an agent's allocations directly.
+        The socket carries only pings and disks: the lab calls an agent's allocations directly.
         """
         near, far, status = AgentEnd(self.on_counted), End(), None
         name = self._ports.addresses().get(address, "")

@@ -9,6 +9,7 @@ from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.identities import Identity
 from nodestate.agents.rpc import RpcLink
+from nodestate.replication.leader_calls import TUNNELS
 from nodestate.rpc.client import BUFFERED_BYTES_MAX, RpcClient
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
 from nodestate.server.rpc.router import Router
@@ -49,10 +50,13 @@ class RpcPorts:
 
 
 def new_router(server: SimulatedServer) -> Router:
-    async def ask(*_: object) -> bytes:
-        raise AssertionError("the lab makes no call to an agent")
+    questions = server.replica.peer_requests
+
+    async def ask(peer_id: str, body: bytes, deadline_s: float) -> bytes:
+        return await questions.ask(peer_id, body, deadline_s=deadline_s, kind=TUNNELS)
 
     tunnels = Tunnels(ask, clock=server.clock, ids=server.ids, spawner=server.spawner)
+    questions.answer_with(tunnels.answer, kind=TUNNELS)
     return Router(server.replica, server.replica, tunnels, {}, MemoryBudget(1 << 30))
 
 

@@ -59,13 +59,18 @@ class AgentEnd(End):
         super().__init__()
         self._on_counted = on_counted
         self._pinged_s: float | None = None
+        self._unread = b""
 
     @override
     async def receive(self) -> Message:
         message = await super().receive()
-        # The simulated servers make no calls to agents, so every frame is a header without a body.
-        frames = message.data if isinstance(message.data, bytes) else b""
-        for _, kind, flags, _, value in yamux.HEADER.iter_unpack(frames):
+        self._unread += message.data if isinstance(message.data, bytes) else b""
+        while len(self._unread) >= yamux.HEADER.size:
+            _, kind, flags, _, value = yamux.HEADER.unpack_from(self._unread)
+            end = yamux.HEADER.size + (value if kind == yamux.DATA else 0)
+            if len(self._unread) < end:
+                break
+            self._unread = self._unread[end:]
             if kind == yamux.PING and flags & yamux.SYN and value:
                 if Ping.of(value).is_counted and self._pinged_s is not None:
                     self._on_counted(self._pinged_s)

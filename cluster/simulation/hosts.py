@@ -281,10 +281,15 @@ class Host:
         )
         self._directories = ExitStack()
         root = NO_ROOT
-        if step.renders_templates:
+        if step.renders_templates or step.copies_disks:
             root = Path(self._directories.enter_context(TemporaryDirectory()))
         machine = SimulatedMachine(
-            step.node, seed=seed, spec=spec, root=root, cpu_mhz=step.cpu
+            step.node,
+            seed=seed,
+            spec=spec,
+            root=root,
+            cpu_mhz=step.cpu,
+            copies_disks=step.copies_disks,
         )
         self.machine = machine
         self.judge = HostJudge(machine, stage.cluster.judge)

@@ -15,6 +15,7 @@ import errno
 import math
 import os
 import random
+import shutil
 import signal
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -22,7 +23,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import Context
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple, Self
+from typing import Any, Final, Literal, NamedTuple, Self, override
 
 from msgspec.structs import replace
 
@@ -56,6 +57,8 @@ ANSWER_S_MAX: Final = 10.0
 """How long opening a hanging driver waits before it gives up, as Docker's driver does."""
 MISSING: Final = "missing"
 """The command that cannot be started."""
+WRITER: Final = "main"
+"""The task that writes rows, on a machine that copies disks."""
 NO_ROOT: Final = Path("/nonexistent/allocations")
 _FEATURES: Final = (
     *features.later_features(),
@@ -169,6 +172,7 @@ class SimulatedMachine:
         spec: HostSpec | None = None,
         root: Path = NO_ROOT,
         cpu_mhz: int = 4000,
+        copies_disks: bool = False,
     ) -> None:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualTimeLoop)
@@ -184,7 +188,8 @@ class SimulatedMachine:
         self._former_addresses: set[str] = set()
         self.process = Process(loop, name)
         self.store = MemoryStore(self)
-        self.folders = MemoryFolders(self, root)
+        self.folders = (RowFolders if copies_disks else MemoryFolders)(self, root)
+        self._features = _FEATURES + (features.DISK_MIGRATION,) * copies_disks
         self.driver = MemoryDriver(self)
         self.stops = Hang(self)
         """A switch that makes stops hang. While it is on, no signal ends a process, as when a
@@ -309,7 +314,7 @@ class SimulatedMachine:
             "Attributes": {
                 **node["Attributes"],
                 "nomad.version": NOMAD_VERSION + OWN_BUILD,
-                features.FEATURES: ",".join(sorted(_FEATURES)),
+                features.FEATURES: ",".join(sorted(self._features)),
                 **{f"driver.{name}": "1" for name in drivers},
             },
         }
@@ -442,6 +447,11 @@ class MemoryFolders:
     def ids(self) -> list[str]:
         return sorted(self.made)
 
+    def write(self, run: SimulatedRun) -> list[str]:
+        """Note that a process writes to its allocation's disk; return the rows that it finds."""
+        self.written.setdefault(run.allocation_id, []).append(run)
+        return []
+
     def has_data_of(self, run: SimulatedRun) -> bool:
         return any(run in runs for runs in self.written.values())
 
@@ -487,6 +497,63 @@ class MemoryFolders:
             del self.made[id_]
 
 
+class RowFolders(MemoryFolders):
+    """Directories whose `alloc/data` is a real folder, so that the agent's real code can copy it.
+
+    Each process of the task `WRITER` appends one row, its `row`, to a file in that folder.
+    """
+
+    @override
+    def write(self, run: SimulatedRun) -> list[str]:
+        super().write(run)
+        if run.task != WRITER:
+            return []
+        file = self._data(run.allocation_id) / "rows"
+        rows = file.read_text().split() if file.exists() else []
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text("\n".join([*rows, run.row]))
+        return rows
+
+    def _data(self, id_: str) -> Path:
+        return self.root / id_ / "alloc" / "data"
+
+    def _note_copies(self) -> None:
+        """Take in the directories that the agent has made by copying a disk."""
+        for path in sorted(self.root.iterdir()):
+            if not path.suffix:
+                self.made.setdefault(path.name, {})
+
+    @override
+    def ids(self) -> list[str]:
+        self._note_copies()
+        return super().ids()
+
+    @override
+    def is_empty(self, id_: str) -> bool:
+        return not self._data(id_).exists() and not self.made.get(id_)
+
+    @override
+    async def make(self, launch: Launch, payload: Payload | None) -> None:
+        await super().make(launch, payload)
+        *_, id_, _ = launch["directory"].split("/")
+        self._data(id_).mkdir(parents=True, exist_ok=True)
+
+    @override
+    async def inherit(self, id_: str, previous_id: str, tasks: Sequence[str]) -> None:
+        self._note_copies()
+        await super().inherit(id_, previous_id, tasks)
+        old, new = self._data(previous_id), self._data(id_)
+        if old.exists() and not any(new.glob("*")):
+            new.parent.mkdir(parents=True, exist_ok=True)
+            old.replace(new)
+
+    @override
+    async def remove(self, id_: str) -> None:
+        self._note_copies()
+        await super().remove(id_)
+        shutil.rmtree(self.root / id_, ignore_errors=True)
+
+
 class SimulatedRun:
     """One simulated process of a task; `cause` says who ended it, or first told it to stop."""
 
@@ -497,6 +564,7 @@ class SimulatedRun:
         self.assignment, self.launch = start.assignment, start.launch
         self.allocation_id, self.task = start.assignment.id, start.task.name
         self.key = (self.allocation_id, self.task)
+        self.row = f"{machine.name}/{self.id}"
         self.is_kept = machine.driver.keeps_tasks
         self.is_stopping = self.has_ended = self._is_asked = False
         self._held: list[Callable[[], None]] = []
@@ -510,7 +578,8 @@ class SimulatedRun:
         self._behaviour = behaviour
         self.ended = asyncio.Event()
         machine.runs.append(self)
-        machine.folders.written.setdefault(self.allocation_id, []).append(self)
+        self.found_rows = machine.folders.write(self)
+        """The rows that were on the disk when the process started; see `RowFolders`."""
         self._note("start", None, "agent")
         machine.on_finding((*self.key, "process"), is_good=True)
         machine.later(behaviour.run_s, self.end, int(behaviour.code))

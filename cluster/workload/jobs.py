@@ -305,7 +305,7 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
         "Tasks": [task(one) for one in step.tasks],
         "Services": services(GROUP, has_one=step.has_service),
         "ShutdownDelay": step.shutdown_delay_ms * MS,
-        "EphemeralDisk": {"Sticky": step.is_sticky},
+        "EphemeralDisk": {"Sticky": step.is_sticky, "Migrate": step.migrates},
         "MaxClientDisconnect": step.max_disconnect_ms * MS or None,
         "StopAfterClientDisconnect": step.stop_after_disconnect_ms * MS or None,
         "RestartPolicy": {

@@ -368,6 +368,8 @@ class AddMachine(_Operation, frozen=True, kw_only=True, tag="add_machine"):
     """If set, the machine takes work only from jobs that name this datacenter."""
     renders_templates: bool = False
     """Whether tasks get real directories, which the agent needs to write templates."""
+    copies_disks: bool = False
+    """Whether the agent copies `migrate` disks, to which each task `main` then writes rows."""
     cpu: int = 4000
 
 
@@ -402,6 +404,8 @@ class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
     has_update: bool = False
     has_canary: bool = False
     is_sticky: bool = False
+    migrates: bool = False
+    """Whether the disk follows its instance, between machines with `copies_disks`."""
     has_port: bool = False
     has_distinct_hosts: bool = False
     stops_first: bool = False

@@ -52,6 +52,7 @@ EFFECTS = {
     "removed runs brought back",
     "restarts by a user",
     "restore_state done",
+    "rows judged after a copy",
     "runs taken up",
     "shutdowns judged",
     "signals after an unlisting judged",
