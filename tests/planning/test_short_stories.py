@@ -12,6 +12,7 @@ import pytest
 
 from nodestate.fsm import firm_marks, holds, plans
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.planning import drains
 from tests.planning.stories import events
 from tests.planning.stories.judge import Promise
 from tests.planning.stories.scenes import SCENES
@@ -111,6 +112,14 @@ def test_every_kind_of_event_is_in_the_generated_scenes():
             Promise.SENT_AWAY,
             AFTER_DRAINER,
             id="a shutdown keeps drained work",
+        ),
+        pytest.param(
+            [(drains, "DRAINED_FAILURES_VERSION")],
+            "migrate-failures",
+            (events.update_to_fail, events.drain),
+            Promise.DRAINED,
+            "",
+            id="a drain waits for a failed deployment",
         ),
     ],
 )
