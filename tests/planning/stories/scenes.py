@@ -165,6 +165,13 @@ _DEEPER = (
         **GROUPS["migrate"],
     ),
     Scene(
+        "migrate-full",
+        (drain, cancel_drain, scale, timer),
+        depth=3,
+        rooms=(1, 1),
+        **GROUPS["migrate"],
+    ),
+    Scene(
         "migrate-apart",
         (drain, close, reopen, fail, timer),
         depth=3,
