@@ -467,7 +467,7 @@ def _check_drains(world):
         if not (node and node.drain):
             continue
         needed = world.referee.needed_disks(world, number)
-        if is_empty and not needed:
+        if is_empty and not (needed or _awaits_silent_disk(world, number)):
             raise BrokenPromiseError(Promise.DRAINED, f"{name} is still draining")
         for one in needed:
             has_failed = one.client_status == "failed" and not one.next_allocation
@@ -482,6 +482,23 @@ def _check_drains(world):
             raise BrokenPromiseError(
                 Promise.DRAINED, f"{name} waits for a copy that nothing will begin"
             )
+
+
+def _awaits_silent_disk(world, number):
+    """Say whether a replacement of batch work has been placed, and waits for a silent node's disk.
+
+    The work may have finished there since, but the servers cannot know that.
+    """
+    if not (world.scene.migrates and world.scene.is_batch):
+        return False
+    waiting = (one for one in world.live() if one.id not in world.tasks)
+    previous = (world.state.allocations.get(x.previous_allocation) for x in waiting)
+    return any(
+        one
+        and home(one) == number
+        and not (world.is_heard(one) or is_known_as_dead(one))
+        for one in previous
+    )
 
 
 def _check_surplus(world):
