@@ -5,7 +5,8 @@ functions compare the `present` state with the `restored` one, and return names 
 """
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import Allocation, InstanceName
+from nodestate.jobspec.features import DISK_HANDOVERS, features_of
+from nodestate.model.allocation import Allocation
 from nodestate.model.job import DEFAULT_NAMESPACE, Job, JobStatus, job_text
 from nodestate.model.node import Node
 from nodestate.model.steps import Steps
@@ -21,22 +22,29 @@ def disks_left_behind(present: State, restored: State) -> Steps[list[str]]:
     """
     names = []
     heirs, restored_heirs = Heirs(present), Heirs(restored)
-    for key, job in [*present.jobs.items()]:
+    # The allocations of a purged job are known until they are collected.
+    for key, job in {**restored.jobs, **present.jobs}.items():
         yield
         if not (_migrates(job) or _migrates(restored.job(key))):
             continue
-        earlier = [
-            one for one in restored.allocations_of(key) if restored_heirs.of(one)
-        ]
-        wanted = {one.instance for one in earlier}
-        places = {(one.instance, one.node_key) for one in earlier}
-        for instance, holder in _latest_runs(present, job).items():
+        places = set()
+        for one in restored.allocations_of(key):
+            if heir := restored_heirs.of(one):
+                # A live heir gets the disk, if it has not got it yet.
+                places.add((one.instance, (one if heir.is_terminal else heir).node_key))
+        wanted = {instance for instance, _ in places}
+        # The last to start need not have the disk that counts, as after a reconnect.
+        runs = sorted(
+            filter(has_run, present.allocations_of(key)),
+            key=lambda x: (heirs.of(x) is not None, x.create_index),
+        )
+        for instance, holder in {one.instance: one for one in runs}.items():
             node = present.node(holder.node_key)
             if node is None or not node.has_real_agent:
                 continue
-            # Our agent finds the newest copy on its own node. Nomad's knows only the records.
             is_found = holder.id in restored.allocations or (
-                node.has_own_agent and (instance, holder.node_key) in places
+                (instance, holder.node_key) in places
+                and _is_traced(present, restored, holder)
             )
             if not is_found and (instance in wanted or heirs.of(holder)):
                 names.append(f"{_named(job, holder.name)} on {node.name}")
@@ -47,9 +55,29 @@ def _migrates(job: Job | None) -> bool:
     return job is not None and any(x.ephemeral_disk.migrate for x in job.task_groups)
 
 
-def _latest_runs(state: State, job: Job) -> dict[InstanceName, Allocation]:
-    begun = filter(has_run, state.allocations_of(job.key))
-    return {one.instance: one for one in sorted(begun, key=lambda x: x.create_index)}
+def _is_traced(present: State, restored: State, holder: Allocation) -> bool:
+    """Say whether the holder's agent can follow the disk from a restored allocation to the holder.
+
+    Nomad's agent cannot. Ours can follow it from successor to successor on its node, and by way of
+    other nodes only if it has recorded the handovers ever since the snapshot.
+    """
+    nodes = [state.node(holder.node_key) for state in (present, restored)]
+    if not all(node and node.has_own_agent for node in nodes):
+        return False
+    has_records = all(x and DISK_HANDOVERS in features_of(x.attributes) for x in nodes)
+    previous_id = holder.previous_allocation
+    # The bound only guards against a loop in imported links.
+    for _ in range(len(present.allocations)):
+        if previous_id in restored.allocations:
+            return True
+        previous = present.allocations.get(previous_id)
+        if previous is None:
+            # Without a predecessor, the disk is a new one, as of a job that was stopped and run again.
+            return has_records and bool(previous_id)
+        if previous.node_key != holder.node_key and not has_records:
+            break
+        previous_id = previous.previous_allocation
+    return False
 
 
 def repeated_batch_jobs(present: State, restored: State) -> Steps[list[str]]:

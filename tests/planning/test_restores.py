@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
+from nodestate.jobspec.features import DISK_HANDOVERS, FEATURES
 from nodestate.model.allocation import StopReason, TaskState
 from nodestate.model.batch import LaunchCursor, Periodic
 from nodestate.model.job import EphemeralDisk, JobStatus, JobType, job_text
@@ -13,7 +14,8 @@ from tests.build import allocation, group, job, key, new_state, node
 from tests.steps import finish
 
 AGENTS = {
-    "ours": {"nomad.version": "1.6.3+nodestate"},
+    "ours": {"nomad.version": "1.6.3+nodestate", FEATURES: DISK_HANDOVERS},
+    "0.14.0": {"nomad.version": "1.6.3+nodestate"},
     "Nomad's": {"nomad.revision": "abc"},
     "simulated": {"nodestate.version": "1", "nomad.advertise.address": "x"},
 }
@@ -31,6 +33,7 @@ def state_of(stored, *allocations, agent="ours", nodes=(1, 2)):
         state.put_at(State.nodes, key(number), made)
     if stored:
         state.put(State.jobs, stored)
+        state.put(State.job_versions, stored)
     for one in allocations:
         state.put(State.allocations, one)
     return state
@@ -38,6 +41,7 @@ def state_of(stored, *allocations, agent="ours", nodes=(1, 2)):
 
 def running(number, on, **fields):
     fields = {"client_status": "running", "task_states": STARTED, **fields}
+    fields.setdefault("previous_allocation", f"a{number - 1}" if number > 1 else "")
     return allocation(f"a{number}", on, name="web.g[0]", create_index=number, **fields)
 
 
@@ -56,7 +60,11 @@ AWAY = moved(1, on=1), running(2, on=2)
 BACK = moved(1, on=1), moved(2, on=2), running(3, on=1)
 STOPPED = replace(DB, stop=True), moved(1, on=1), done(2, on=2, desired_status="stop")
 COPYING = moved(1, on=1), running(2, on=2, client_status="pending", task_states=None)
-LEFT = ["web.g[0] on n2"]
+NOT_COPIED = COPYING[0], replace(COPYING[1], client_status="failed")
+UPDATED = moved(1, on=1), moved(2, on=1), running(3, on=1)
+ANEW = done(1, on=1, desired_status="stop"), running(2, on=1, previous_allocation="")
+RECONNECTED = FIRST, done(2, on=2, desired_status="stop")
+LEFT, LEFT_HERE = ["web.g[0] on n2"], ["web.g[0] on n1"]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +77,17 @@ LEFT = ["web.g[0] on n2"]
         pytest.param((DB, FIRST), (DB, *COPYING), "ours", [], id="still moving"),
         pytest.param((DB, *COPYING), (DB, *AWAY), "ours", [], id="has arrived"),
         pytest.param((DB, FIRST), (DB, *BACK), "ours", [], id="moved back"),
-        pytest.param((DB, FIRST), (DB, *BACK), "Nomad's", ["web.g[0] on n1"], id="back, Nomad"),
+        pytest.param((DB, FIRST), (DB, *BACK), "Nomad's", LEFT_HERE, id="back, Nomad"),
+        pytest.param((DB, FIRST), (DB, *BACK), "0.14.0", LEFT_HERE, id="back, 0.14.0"),
+        pytest.param((DB, FIRST), (DB, BACK[2]), "ours", [], id="back, collected"),
+        pytest.param((DB, FIRST), (DB, BACK[2]), "0.14.0", LEFT_HERE, id="untraced, 0.14.0"),
+        pytest.param((DB, *COPYING), (DB, *BACK), "ours", LEFT_HERE, id="arrived, back"),
+        pytest.param((DB, *NOT_COPIED), (DB, *BACK), "ours", [], id="failed copy, back"),
+        pytest.param((DB, FIRST), (DB, *UPDATED[1:]), "0.14.0", [], id="updated, 0.14.0"),
+        pytest.param((DB, FIRST), (DB, *UPDATED), "Nomad's", LEFT_HERE, id="updated, Nomad"),
+        pytest.param((DB, FIRST), (DB, *ANEW), "ours", LEFT_HERE, id="stopped, run anew"),
+        pytest.param((DB, FIRST), (None, *STOPPED[1:]), "ours", LEFT, id="moved, purged"),
+        pytest.param((DB, FIRST), (DB, *RECONNECTED), "ours", [], id="original went on"),
         pytest.param((None,), (DB, AWAY[1]), "ours", LEFT, id="new job"),
         pytest.param((None,), STOPPED, "ours", [], id="wanted by neither"),
         pytest.param((DB, FIRST), (DB, *AWAY), "simulated", [], id="simulated"),
@@ -82,6 +100,12 @@ def test_a_disk_is_left_behind_if_the_restored_state_cannot_find_its_latest_data
     present, restored = state_of(*now, agent=agent), state_of(*then, agent=agent)
 
     assert finish(disks_left_behind(present, restored)) == names
+
+
+def test_an_agent_knows_no_move_from_before_its_upgrade():
+    present, restored = state_of(DB, *BACK), state_of(DB, FIRST, agent="0.14.0")
+
+    assert finish(disks_left_behind(present, restored)) == LEFT_HERE
 
 
 DEAD = replace(BATCH, status=JobStatus.DEAD)
