@@ -39,14 +39,19 @@ def disks_left_behind(present: State, restored: State) -> Steps[list[str]]:
             key=lambda x: (heirs.of(x) is not None, x.create_index),
         )
         for instance, holder in {one.instance: one for one in runs}.items():
-            node = present.node(holder.node_key)
-            if node is None or not node.has_real_agent:
-                continue
-            is_found = holder.id in restored.allocations or (
+            heir, latest = heirs.of(holder), holder
+            if holder.id in restored.allocations or (
                 (instance, holder.node_key) in places
                 and _is_traced(present, restored, holder)
-            )
-            if not is_found and (instance in wanted or heirs.of(holder)):
+            ):
+                if heir is None or heir.node_key == holder.node_key:
+                    continue
+                # An heir on another node may have got the disk, or get it during the restore.
+                latest = heir
+            node = present.node(latest.node_key)
+            if latest.id in restored.allocations or not (node and node.has_real_agent):
+                continue
+            if heir or instance in wanted:
                 names.append(f"{_named(job, holder.name)} on {node.name}")
     return sorted(names)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import shutil
 import zlib
 
 import msgspec
@@ -150,6 +151,24 @@ async def test_a_disk_that_was_sent_only_in_part_is_not_handed_over(node, tmp_pa
     await place(node, NEW, FIRST)
 
     assert writers(node, NEW) == [FIRST, NEW]
+
+
+@virtual
+async def test_no_part_of_a_disk_is_lent_while_it_is_being_removed(node, tmp_path):
+    await run_first(node, tmp_path)
+    write(node, FIRST, b"first")
+
+    async def remove_slowly(id_):
+        (tmp_path / id_ / "web/local/f").unlink()
+        await asyncio.sleep(2)
+        shutil.rmtree(tmp_path / id_)
+
+    node.machine.folders.remove = remove_slowly
+    removal = asyncio.create_task(node.agent._collector.remove(FIRST))
+    await asyncio.sleep(1)
+
+    assert (await lend(node, FIRST, AWAY)).code == "removed"
+    await removal
 
 
 @pytest.mark.sweep

@@ -60,7 +60,8 @@ AWAY = moved(1, on=1), running(2, on=2)
 BACK = moved(1, on=1), moved(2, on=2), running(3, on=1)
 STOPPED = replace(DB, stop=True), moved(1, on=1), done(2, on=2, desired_status="stop")
 COPYING = moved(1, on=1), running(2, on=2, client_status="pending", task_states=None)
-NOT_COPIED = COPYING[0], replace(COPYING[1], client_status="failed")
+NOT_STARTED = COPYING[0], replace(COPYING[1], client_status="failed")
+UPDATING = moved(1, on=1), running(2, on=1, client_status="pending", task_states=None)
 UPDATED = moved(1, on=1), moved(2, on=1), running(3, on=1)
 ANEW = done(1, on=1, desired_status="stop"), running(2, on=1, previous_allocation="")
 RECONNECTED = FIRST, done(2, on=2, desired_status="stop")
@@ -74,7 +75,10 @@ LEFT, LEFT_HERE = ["web.g[0] on n2"], ["web.g[0] on n1"]
         pytest.param((DB, FIRST), (DB, *AWAY), "ours", LEFT, id="moved"),
         pytest.param((DB, FIRST), (DB, AWAY[1]), "ours", LEFT, id="moved, collected"),
         pytest.param((DB, FIRST), STOPPED, "ours", LEFT, id="moved, stopped"),
-        pytest.param((DB, FIRST), (DB, *COPYING), "ours", [], id="still moving"),
+        pytest.param((DB, FIRST), (DB, *COPYING), "ours", LEFT, id="still moving"),
+        pytest.param((DB, FIRST), (DB, *NOT_STARTED), "ours", LEFT, id="taker failed"),
+        pytest.param((DB, *COPYING), (DB, *COPYING), "ours", [], id="moving in both"),
+        pytest.param((DB, FIRST), (DB, *UPDATING), "ours", [], id="still updating"),
         pytest.param((DB, *COPYING), (DB, *AWAY), "ours", [], id="has arrived"),
         pytest.param((DB, FIRST), (DB, *BACK), "ours", [], id="moved back"),
         pytest.param((DB, FIRST), (DB, *BACK), "Nomad's", LEFT_HERE, id="back, Nomad"),
@@ -82,7 +86,7 @@ LEFT, LEFT_HERE = ["web.g[0] on n2"], ["web.g[0] on n1"]
         pytest.param((DB, FIRST), (DB, BACK[2]), "ours", [], id="back, collected"),
         pytest.param((DB, FIRST), (DB, BACK[2]), "0.14.0", LEFT_HERE, id="untraced, 0.14.0"),
         pytest.param((DB, *COPYING), (DB, *BACK), "ours", LEFT_HERE, id="arrived, back"),
-        pytest.param((DB, *NOT_COPIED), (DB, *BACK), "ours", [], id="failed copy, back"),
+        pytest.param((DB, *NOT_STARTED), (DB, *BACK), "ours", [], id="not started, back"),
         pytest.param((DB, FIRST), (DB, *UPDATED[1:]), "0.14.0", [], id="updated, 0.14.0"),
         pytest.param((DB, FIRST), (DB, *UPDATED), "Nomad's", LEFT_HERE, id="updated, Nomad"),
         pytest.param((DB, FIRST), (DB, *ANEW), "ours", LEFT_HERE, id="stopped, run anew"),
@@ -137,6 +141,12 @@ def test_batch_work_is_repeated_if_the_restored_state_cannot_see_that_it_has_run
     assert names() == ["web"] * is_repeated
     assert names(agent="simulated") == []
     assert names(nodes=(3,)) == []
+
+
+def test_work_outside_the_default_namespace_is_named_with_its_namespace():
+    queued = state_of(replace(BATCH, namespace="ops"))
+
+    assert finish(repeated_batch_jobs(state_of(None), queued)) == ["ops/web"]
 
 
 @pytest.mark.parametrize(("after_s", "names"), [(3599, []), (3600, ["web"])])
