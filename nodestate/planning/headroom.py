@@ -1,22 +1,24 @@
 """Finds the running allocations with a `migrate` disk whose replacements would find no room.
 
 A drain asks before it stops one. All work on draining nodes competes for the same room, so its
-placements are tried together. The scheduler may yet choose other nodes, or give the room to a job
-that is submitted meanwhile.
+placements are tried together, after those of blocked jobs. The scheduler may yet choose other
+nodes, or give the room to a job that is submitted meanwhile.
 """
 
 from collections import Counter
 from collections.abc import Callable, Hashable
 from copy import copy
+from typing import Final
 
 from nodestate.fsm.allocations import is_expendable
 from nodestate.fsm.capacity import Usage
 from nodestate.fsm.drains import is_unmarked, work_to_drain
 from nodestate.fsm.state import State
 from nodestate.model.allocation import DISK_CANNOT_FOLLOW, Allocation, AllocMetric
-from nodestate.model.job import Job, JobKey, JobType, TaskGroup
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import Job, JobKey, JobType, TaskGroup, version_key
 from nodestate.model.node import Node, NodeKey
-from nodestate.model.steps import STEP_RECORDS, Steps, ordered
+from nodestate.model.steps import STEP_RECORDS, Steps, filtered, ordered
 from nodestate.planning.disks import copy_method, disks_on, is_copied
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.guard import of_job
@@ -24,6 +26,9 @@ from nodestate.planning.occupancy import GroupCounts
 from nodestate.planning.placement import NodeSelector
 from nodestate.planning.ranking import Distinct
 from nodestate.planning.reconciled import BY_CREATION
+
+RIVALS_MAX: Final = 32
+"""How many blocked jobs are tried, the most urgent first. Each may cost a search of all nodes."""
 
 
 def holders_without_room(
@@ -45,6 +50,8 @@ def holders_without_room(
             elif _awaits_placement(state, one):
                 others.append(one)
     trial = _Trial(state, fleet)
+    for blocked in (yield from _rivals(state)):
+        yield from trial.place_blocked(blocked)
     for one in (yield from ordered(others, BY_CREATION)):
         yield from trial.place(one, has_disk=False)
     failures: dict[str, AllocMetric] = {}
@@ -52,6 +59,29 @@ def holders_without_room(
         if failure := (yield from trial.place(one, has_disk=True)):
             failures[one.id] = failure
     return failures
+
+
+def _rivals(state: State) -> Steps[list[Evaluation]]:
+    """Return the blocked evaluations that would take new room before a drain's evaluation does."""
+    found = yield from filtered(
+        lambda one: not one.type.runs_on_every_node,
+        [state.evaluations[id_] for id_ in state.blocked_ids],
+    )
+    found = yield from ordered(found, lambda x: (-x.priority, x.create_index, x.id))
+    return found[:RIVALS_MAX]
+
+
+def job_to_place(state: State, one: Allocation) -> Job | None:
+    """Return the version of the job that the allocation's replacement would run.
+
+    While canaries await promotion, that is the allocation's own (`rollouts.downgraded`).
+    """
+    job, deployment = state.job(one.job_key), state.latest_deployment(one.job_key)
+    if job is None or deployment is None or deployment.version_key != version_key(job):
+        return job
+    progress = deployment.task_groups.get(one.task_group)
+    own = state.job_of(one) if progress and progress.is_canarying else None
+    return own if own and not job.stop and own.create_index == job.create_index else job
 
 
 def _awaits_placement(state: State, one: Allocation) -> bool:
@@ -87,14 +117,28 @@ class _Trial:
         view.indexes = state.indexes.copy()
         self._fleet = fleet
         self._usages: dict[NodeKey, Usage] = {}
-        self._selectors: dict[JobKey, NodeSelector] = {}
+        self._selectors: dict[JobKey, dict[int, NodeSelector]] = {}
         self._placed: Counter[Hashable] = Counter()
         self._failures: dict[Hashable, AllocMetric] = {}
+
+    def place_blocked(self, blocked: Evaluation) -> Steps[None]:
+        """Take room for what the evaluation has failed to place, as far as there is room now."""
+        guard, job = self._fleet.guard, self._state.job(blocked.job_key)
+        if job is None or job.stop or guard.skips(of_job(job.key)):
+            return
+        with guard.around(of_job(job.key)):
+            selector = yield from self._selector(job)
+            for group in job.task_groups:
+                failure = (blocked.failed_tg_allocs or {}).get(group.name)
+                for _ in range(failure.coalesced_failures + 1 if failure else 0):
+                    yield
+                    if (yield from selector.choose(group)).selected is None:
+                        break
 
     def place(self, one: Allocation, *, has_disk: bool) -> Steps[AllocMetric | None]:
         """Take room for the allocation's replacement, or return why there is none."""
         yield
-        guard, job = self._fleet.guard, self._state.job(one.job_key)
+        guard, job = self._fleet.guard, job_to_place(self._state, one)
         group = job.group(one.task_group) if job and not job.stop else None
         node = self._state.node(one.node_key)
         if not (job and group and node) or guard.skips(of_job(job.key)):
@@ -118,7 +162,7 @@ class _Trial:
             copy_method(source, has_acls=has_acls),
             source.id if Distinct(job, group).tallied else "",
         )
-        kind = job.key, group.name, way
+        kind = version_key(job), group.name, way
         if kind in self._failures:
             return self._failures[kind]
         if is_unmarked(one) and not is_expendable(one):
@@ -138,7 +182,8 @@ class _Trial:
         return choice.metrics
 
     def _selector(self, job: Job) -> Steps[NodeSelector]:
-        if job.key not in self._selectors:
+        by_version = self._selectors.setdefault(job.key, {})
+        if not by_version:
             state = self._state
             counts = yield from count_by_node(
                 state, job.key, lambda x: not x.is_terminal
@@ -147,5 +192,8 @@ class _Trial:
                 state, job, counts, seed=job.key, fleet=self._fleet, usages=self._usages
             )
             yield from selector.prepare()
-            self._selectors[job.key] = selector
-        return self._selectors[job.key]
+            by_version[job.version] = selector
+        elif job.version not in by_version:
+            first = next(iter(by_version.values()))
+            by_version[job.version] = yield from first.for_version(job)
+        return by_version[job.version]

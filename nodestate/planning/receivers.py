@@ -23,7 +23,11 @@ from nodestate.model.node import Node, NodeKey
 from nodestate.model.steps import STEP_RECORDS, Steps
 from nodestate.planning.disks import Disk, copy_method, disks_left_on, disks_on
 from nodestate.planning.fleet import FleetCache, Survey, is_open, is_ready
-from nodestate.planning.headroom import count_by_node, holders_without_room
+from nodestate.planning.headroom import (
+    count_by_node,
+    holders_without_room,
+    job_to_place,
+)
 from nodestate.planning.occupancy import Occupancy
 from nodestate.planning.ranking import Conditions, Distinct
 
@@ -149,7 +153,7 @@ class Receivers:
     ) -> Steps[bool]:
         """Say whether a wanted node other than the holder's fits; `name` stands for `is_wanted`."""
         state, fleet, (holder, heir) = self._state, self._fleet, disk
-        job = state.job(holder.job_key)
+        job = job_to_place(state, heir)
         group = job.group(holder.task_group) if job else None
         if job is None or group is None:
             return False
@@ -171,10 +175,10 @@ class Receivers:
         # The answer depends on the job's other allocations, but not on the instance's own.
         # Under `distinct_hosts` alone, a holder frees only its own node, which is no answer.
         matters = distinct.tallied or heir.node_key != holder.node_key
-        own = 1 if matters and _takes_place(state, job, heir) else 0
+        own = 1 if matters and _takes_place(state, heir) else 0
         if own:
             question = question, heir.node_key
-        found = self._found.setdefault((job.key, group.name), {})
+        found = self._found.setdefault((job.key, job.version, group.name), {})
         if question not in found:
             places = yield from self._places_of(job, distinct)
             places.count(heir.node_key, group.name, -own)
@@ -191,7 +195,7 @@ class Receivers:
         state, name = self._state, (job.key, distinct.tallied)
         if name not in self._places:
             counts = yield from count_by_node(
-                state, job.key, partial(_takes_place, state, job)
+                state, job.key, partial(_takes_place, state)
             )
             places = Occupancy(state, counts)
             for target, group_name in distinct.tallied:
@@ -222,7 +226,7 @@ class Receivers:
         return keys
 
 
-def _takes_place(state: State, job: Job, one: Allocation) -> bool:
+def _takes_place(state: State, one: Allocation) -> bool:
     """Say whether the allocation keeps other instances away, under a `distinct` constraint.
 
     One that a drain has stopped does so until it is replaced, or its node is eligible again.
@@ -230,7 +234,8 @@ def _takes_place(state: State, job: Job, one: Allocation) -> bool:
     """
     if not one.is_terminal:
         return True
-    node, group = state.node(one.node_key), job.group(one.task_group)
+    node, job = state.node(one.node_key), state.job(one.job_key)
+    group = job.group(one.task_group) if job else None
     if node is None or group is None or is_open(node):
         return False
     return one.is_migrating and one.is_unreplaced and one.index < group.count

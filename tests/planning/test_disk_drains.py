@@ -194,11 +194,26 @@ def test_a_drain_waits_for_no_disk_if_every_other_node_has_an_instance_already(
     assert len(cluster.live()) == 2 - len(numbers)
 
 
-def test_a_holder_frees_its_own_place_under_distinct_property():
-    by_datacenter = replace(BY_NAME, l_target="${node.datacenter}")
-    wanted = replace(job(**MIGRATE), constraints=(by_datacenter,))
+def by_datacenter(count):
+    apart = replace(BY_NAME, l_target="${node.datacenter}")
+    wanted = job(Count=count, **MIGRATE)
+    return replace(wanted, datacenters=("*",), constraints=(apart,))
 
-    assert Copying(machine(1), wanted=wanted).drain(0).rest().says()[1] == ["start"]
+
+@pytest.mark.parametrize(("cpu", "lack"), [(1000, "start"), (FULL, "room")])
+def test_a_holder_frees_its_own_place_under_distinct_property(cpu, lack):
+    cluster = Copying(machine(1, cpu=cpu), wanted=by_datacenter(1))
+
+    assert cluster.drain(0).rest().says()[1] == [lack]
+
+
+def test_a_holder_without_room_in_its_datacenter_holds_back_none_in_another():
+    first, second = (replace(machine(number), datacenter="far") for number in (1, 2))
+    cluster = Copying(first, wanted=by_datacenter(2)).start()
+
+    cluster.add(second, machine(3, cpu=FULL)).drain(0).drain(1).rest()
+
+    assert sorted(map(home, cluster.live())) == [0, 2]
 
 
 def with_static_port():
@@ -236,6 +251,83 @@ def test_a_drain_stops_no_holder_for_room_that_other_drained_work_takes(rival):
     cluster.drain(0).rest()
 
     assert sorted(home(one) for one in everything if not one.is_terminal) == [0, 1]
+
+
+def needing(cpu, **fields):
+    task = {"Name": "app", "Driver": "exec", "Resources": {"CPU": cpu}}
+    return job(Tasks=[task], **fields)
+
+
+@pytest.mark.parametrize(("cpu", "homes"), [(1600, [0]), (2400, [1])])
+def test_a_drain_stops_no_holder_for_room_that_a_blocked_job_takes(cpu, homes):
+    cluster = Copying(machine(2, cpu=FULL), wanted=needing(600, **MIGRATE)).drain(0)
+    cluster.register(replace(needing(600, Count=2), id="rival")).rest()
+
+    # The drainer sees the new node first, but the scheduler takes the older evaluation first.
+    cluster.add(machine(1, cpu=cpu)).move()
+    cluster.unblock()
+
+    assert [home(one) for one in cluster.rest().live()] == homes
+
+
+@pytest.mark.parametrize(
+    ("old", "canary", "homes"),
+    [
+        (needing(100, **MIGRATE), needing(5000, **MIGRATE), [1]),
+        (needing(600, **MIGRATE), needing(100, **MIGRATE), [0]),
+        (
+            needing(600, **MIGRATE),
+            replace(needing(100, **MIGRATE), constraints=(PINNED,)),
+            [0],
+        ),
+    ],
+    ids=["larger", "smaller", "pinned"],
+)
+def test_beside_a_canary_a_drain_seeks_room_for_the_holders_own_version(
+    old, canary, homes
+):
+    update = job(Update={"Canary": 1}).task_groups[0].update
+    cluster = Copying(wanted=old).set_eligibility(0, "ineligible")
+    cluster.add(machine(1, cpu=500)).register(with_group(canary, update=update)).rest()
+
+    cluster.drain(0).rest()
+
+    assert [home(one) for one in cluster.live() if one.job_version == 0] == homes
+
+
+def test_an_instance_on_a_purged_node_keeps_no_other_instance_away():
+    wanted = replace(job(Count=2, **MIGRATE), constraints=(APART,))
+    cluster = Copying(machine(1), wanted=wanted).start().drain(1).rest().purge(1)
+
+    assert not cluster.drain(0, -1).rest().disks().awaited
+
+
+def test_a_drain_waits_for_the_disk_of_work_that_failed_while_it_was_stopped():
+    policy = {"Attempts": 0, "Unlimited": False}
+    cluster = Copying(
+        machine(1, cpu=FULL), wanted=job(ReschedulePolicy=policy, **MIGRATE)
+    )
+    cluster.drain(0).do(MarkAllocations, ids=(cluster.old_id,)).lead()
+
+    cluster.report(cluster.old, client_status="failed").rest()
+
+    assert cluster.says() == ("disk", ["room"])
+
+
+@pytest.mark.parametrize("fields", [{}, {"MaxClientDisconnect": 600 * SECOND_NS}])
+@pytest.mark.parametrize(("end", "count"), [("Terminated", 1), ("Killed", 2)])
+def test_batch_work_on_a_silent_node_runs_again_unless_its_task_had_succeeded(
+    fields, end, count
+):
+    cluster = Copying(wanted=job("batch", **fields))
+    events = TaskEvent(type="Started"), TaskEvent(type=end)
+    ended = {"app": replace(STARTED["app"], state="dead", events=events)}
+    cluster.report(cluster.old, client_status="running", task_states=ended)
+
+    cluster.cut(0) if fields else cluster.lose(0)
+    cluster.rest().add(machine(1)).rest().after(60).after(HOUR_S)
+
+    assert len(cluster.state.allocations) == count
 
 
 @pytest.mark.parametrize("version", [DRAINED_FAILURES_VERSION - 1, LATEST_VERSION])
