@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from nodestate.model.allocation import (
     DISK_CANNOT_FOLLOW,
     DeploymentStatus,
+    DesiredTransition,
     TaskEvent,
     TaskState,
     total_cpu,
@@ -335,6 +336,15 @@ def test_a_drain_has_a_failed_holder_replaced_without_its_delay(version):
     cluster = Copying(machine(1), version=version).fail_after_start().drain(0).rest()
 
     assert len(cluster.live()) == (version == LATEST_VERSION)
+
+
+def test_a_late_reschedule_of_a_drain_leaves_an_allocation_that_has_not_failed():
+    cluster = Copying(machine(1))
+    before, forced = cluster.old, DesiredTransition(force_reschedule=True)
+
+    cluster.do(MarkAllocations, ids=(before.id,), transition=forced, is_drain=True)
+
+    assert (cluster.old, cluster.pending()) == (before, [])
 
 
 def test_a_disk_that_is_being_copied_is_awaited_although_its_heir_fills_the_last_node():
