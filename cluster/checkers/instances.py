@@ -497,7 +497,7 @@ class InstanceJudge:
         is_forgotten = any(one.is_undone or one.is_collected for one in chain)
         return (
             (is_forgotten and not life.record.previous_allocation)
-            or any(one.is_canary for one in chain)
+            or any(one.is_canary for one in chain[1:])
             or self._is_no_replacement(life, chain)
         )
 
