@@ -370,4 +370,5 @@ def _may_return(state: State, one: Allocation) -> bool:
     node, job = state.node(one.node_key), state.job(one.job_key)
     if node is None or node.status is NodeStatus.DOWN or job is None or job.stop:
         return False
-    return not one.is_migrating
+    is_purged = one.job_create_index != job.create_index
+    return not (is_purged or one.is_migrating)
