@@ -257,8 +257,12 @@ class InstanceJudge:
         count = job.task_groups[0].count
         if one.was_stopped_for(StopReason.NOT_NEEDED) and count < life.group.count:
             # A scale-down may keep an instance with a higher index in place of this instance.
-            others = self._state.allocations_of(one.job_key)
-            if len({x.name for x in others if not x.is_terminal} - {one.name}) >= count:
+            kept = {
+                x.name
+                for x in self._state.allocations_of(one.job_key)
+                if not x.is_terminal or _awaits_room(x)
+            }
+            if len(kept - {one.name}) >= count:
                 return False
         return one.index < count
 
@@ -640,6 +644,11 @@ def instance_of(one: Allocation) -> tuple[str, str]:
 
 def runs_alone(group: TaskGroup) -> bool:
     return group.ephemeral_disk.sticky or (group.meta or {}).get(META_KEY) == "false"
+
+
+def _awaits_room(one: Allocation) -> bool:
+    """Say whether the allocation had to leave its node, and has no replacement yet."""
+    return one.desired_description in _MOVED and not one.next_allocation
 
 
 def _shell_code(code: int) -> int:

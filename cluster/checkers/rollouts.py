@@ -27,7 +27,8 @@ def check_entry(
     healthy allocation on purpose must leave at most `max_parallel` down or not yet healthy,
     whatever the cause. An update uses the `update` block's limit, which is 1 for a service without
     a block. A drain uses the `migrate` block's. An update that stops only allocations whose checks
-    fail need not wait for other outdated allocations, but must wait for its own replacements.
+    fail need not wait for other outdated allocations, but must wait for its own replacements. Such
+    a drain need not wait for allocations that have a verdict.
     """
     is_drain = isinstance(command, MarkAllocations) and command.is_paced
     reduced: dict[tuple[JobKey, str], list[Allocation]] = defaultdict(list)
@@ -49,14 +50,14 @@ def check_entry(
             continue
         block = group.migrate if is_drain else group.update
         allowed = 0 if block is None else block.max_parallel
-        is_repair = not is_drain and all(map(_has_failing_checks, stopped))
+        is_repair = all(map(_has_failing_checks, stopped))
         # Use health from before the entry: an in-place update resets it, but the tasks
         # run on.
         up_count = sum(
             (_serves(before, one) and _stays(after.allocations[one.id]))
             or (
                 is_repair
-                and one.job_version < job.version
+                and (_is_judged(one) if is_drain else one.job_version < job.version)
                 and _is_left(after.allocations[one.id])
             )
             for one in before.allocations_of(key)
@@ -99,6 +100,11 @@ def _is_left(allocation: Allocation) -> bool:
         allocation.is_server_terminal or allocation.next_allocation
     )
     return _stays(allocation) or awaits_rescheduling
+
+
+def _is_judged(allocation: Allocation) -> bool:
+    status = allocation.deployment_status
+    return status is not None and status.healthy is not None
 
 
 def _has_failing_checks(allocation: Allocation) -> bool:

@@ -187,6 +187,7 @@ class SimulatedMachine:
         self.boot_count = 0
         self._former_addresses: set[str] = set()
         self.process = Process(loop, name)
+        self.runs: list[SimulatedRun] = []
         self.store = MemoryStore(self)
         self.folders = (RowFolders if copies_disks else MemoryFolders)(self, root)
         self._features = _FEATURES + (features.DISK_MIGRATION,) * copies_disks
@@ -194,7 +195,6 @@ class SimulatedMachine:
         self.stops = Hang(self)
         """A switch that makes stops hang. While it is on, no signal ends a process, as when a
         network disk is gone."""
-        self.runs: list[SimulatedRun] = []
         self.trace: list[Happening] = []
         self.on_happening: Callable[[Happening], None] = lambda _: None
         self.check_codes: dict[str, int] = {}
@@ -442,6 +442,7 @@ class MemoryFolders:
         self.closed: set[str] = set()
         self.small: set[str] = set()
         self._store = machine.store
+        self._runs = machine.runs
         self._is_on_disk = root.exists()
 
     def ids(self) -> list[str]:
@@ -505,11 +506,16 @@ class RowFolders(MemoryFolders):
 
     @override
     def write(self, run: SimulatedRun) -> list[str]:
+        file = self._data(run.allocation_id) / "rows"
+        rows = file.read_text().split() if file.exists() else []
+        if not self.written.get(run.allocation_id):
+            # A disk that was copied away and back holds the data of earlier runs on this machine.
+            ids = {one.allocation_id for one in self._runs if one.row in rows}
+            earlier = [one for one in self._runs if one.allocation_id in ids]
+            self.written[run.allocation_id] = earlier
         super().write(run)
         if run.task != WRITER:
             return []
-        file = self._data(run.allocation_id) / "rows"
-        rows = file.read_text().split() if file.exists() else []
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text("\n".join([*rows, run.row]))
         return rows
