@@ -228,8 +228,9 @@ class Disk(Protocol):
     async def compute[T](self, work: Callable[[], T]) -> T:
         """Run `work` on another thread, and return its result.
 
-        Use this for work on many bytes that releases the interpreter lock, such as compression or
-        checksums. `work` must not touch anything that other code changes.
+        Use this for work that releases the interpreter lock, such as compression, checksums or
+        `replace_file`. Calls run one at a time, in order. `work` must not touch anything that other
+        code changes.
         """
 
     def close(self) -> None:

@@ -67,7 +67,7 @@ def takes_one_disk_for_a_majority(_: Any, self: Any, voters: Collection[str]) ->
 @instead_of(Keyring, "answer")
 async def confirms_a_key_in_memory(_: Any, self: Any, offered: bytes) -> Any:
     """A server confirms that it has a root key, although the key was not written to its disk."""
-    self._keep(offered)
+    await self._keep(offered)
     return self.content()
 
 
@@ -89,7 +89,7 @@ async def counts_keys_of_emptied_servers(
 
 @flaw(KEYS_KEPT, VARIABLES, 10)
 @instead_of(Keyring, "mend_file")
-def never_looks_at_its_keyring(*_: Any) -> None:
+async def never_looks_at_its_keyring(*_: Any) -> None:
     """A keyring file that has vanished stays missing until the next write."""
 
 

@@ -17,6 +17,8 @@ their peer connections.
 - A key counts as stored only once this process has synced both the file that holds the key and the
   file's directory entry. Being able to read the key from the file does not prove that it would
   survive a power cut.
+- The file is written and synced on a thread. All servers store or erase a key at the same moment,
+  so a slow disk under their event loops would stop all heartbeats and cause an election.
 - A key leaves the file only if the cluster's current state says that the key was removed. A replica
   that lags, or replays its log, may show a removal that a restore has undone since.
 
@@ -27,6 +29,7 @@ answer means that the offered keys are on the peer's disk. An empty offer only f
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -145,8 +148,10 @@ class Keyring:
         self._ciphers: dict[str, Cipher] = {}
         self._stored: set[str] = set()
         """The ids of the keys that this process has made durable, and still finds in the file."""
+        self._file_lock = asyncio.Lock()
+        """Held from reading the file until the change that follows from it is durable."""
         self._is_file_doubtful = False
-        """Whether a sync of the present file, or of its name, has failed."""
+        """Whether a sync of the present file, or of its name, may have failed."""
         self._disk_error = ""
         self._confirmed: dict[str, int] = {}
         """For each key id, the `Members.entry_index` at which a majority last confirmed it."""
@@ -270,8 +275,9 @@ class Keyring:
         return self._stand_in
 
     def _create(self) -> Cipher:
+        """Create a key in memory; the caller must store it before using it."""
         cipher = Cipher(secrets.token_bytes(KEY_BYTES))
-        self._keep(cipher.line)
+        self._ciphers[cipher.key_id] = cipher
         self._logger.info("root key created: back it up", file=KEYRING_FILE)
         return cipher
 
@@ -286,7 +292,8 @@ class Keyring:
         A key that a snapshot restore brings back must stay. A restore offers its keys only after
         its first entry is committed. So there are two cases, and the key stays in both. Either the
         state shows the restore once this replica has caught up, or the offer arrives while the
-        replica catches up and is recorded in `_offered`.
+        replica catches up and is recorded in `_offered`. A later offer waits for the erasure, and
+        then stores the key again.
         """
         if not self._removed(self._ciphers):
             return
@@ -295,13 +302,15 @@ class Keyring:
             await self._catch_up()
         except NoLeaderError:
             return
-        gone = self._removed(self._ciphers) - self._offered
-        if not gone:
-            return
+        async with self._file_lock:
+            if gone := self._removed(self._ciphers) - self._offered:
+                await self._erase(gone)
+
+    async def _erase(self, gone: set[str]) -> None:
         try:
             words = key_words(self._disk.read_file(KEYRING_FILE) or b"")
             kept = (one for one in words if gone.isdisjoint(ciphers_in(one)))
-            self._replace_file(b"".join(one + b"\n" for one in kept))
+            await self._replace_file(b"".join(one + b"\n" for one in kept))
         except JournalError as error:
             if gone != self._not_erased:
                 self._logger.warning(NOT_ERASED, key_ids=sorted(gone), error=str(error))
@@ -344,7 +353,7 @@ class Keyring:
         at any time.
         """
         for _ in range(ROUNDS_MAX):
-            self.mend_file()
+            await self.mend_file()
             named = set(self._view.state().root_keys)
             if not named <= self._ciphers.keys():
                 # Fetch the missing keys. A key that no server of a majority has is lost, and
@@ -374,7 +383,7 @@ class Keyring:
         offered keys are noted in `_offered`, so that an `erase_removed` that is under way spares
         them.
         """
-        self._keep(offered)
+        await self._keep(offered)
         key_ids = ciphers_in(offered, self.ciphers()).keys()
         self._offered.update(key_ids)
         if not key_ids <= self._stored:
@@ -393,7 +402,7 @@ class Keyring:
         with watch.waiter(table_key(State.root_keys.name)) as waiter:
             while True:
                 waiter.rearm()
-                self.mend_file()
+                await self.mend_file()
                 await self.erase_removed()
                 await self.fetch(self._view.state().root_keys)
                 missing = self.missing_key_ids()
@@ -445,14 +454,14 @@ class Keyring:
             holders, errors, theirs = _LEADERS_ANSWER.decode(answer)
         except NodestateError, msgspec.DecodeError:
             return None
-        self._take(theirs)
+        await self._take(theirs)
         return _Exchange(holders, errors)
 
-    def _take(self, theirs: bytes) -> None:
+    async def _take(self, theirs: bytes) -> None:
         """Store the new keys in a peer's answer, except those that the state marks as removed."""
         wanted = self._without_removed(ciphers_in(theirs, self.ciphers()))
         if not wanted.keys() <= self._ciphers.keys():
-            self._keep(_lines_of(wanted.values()))
+            await self._keep(_lines_of(wanted.values()))
 
     async def _shared_exchange(self, offered: Collection[Cipher]) -> _Exchange:
         """Run one exchange for all callers that come together with the same offer.
@@ -505,7 +514,7 @@ class Keyring:
                     theirs = await self._ask_peer(
                         server_id, lines, deadline_s=EXCHANGE_S_MAX
                     )
-                    self._take(theirs)
+                    await self._take(theirs)
             except NodestateError as error:
                 if str(error).startswith(NOT_STORED):
                     exchange.errors[server_id] = str(error)
@@ -536,17 +545,21 @@ class Keyring:
         """Return all keys that this server knows, in the format of the file."""
         return _lines_of(self._ciphers.values())
 
-    def mend_file(self) -> None:
+    async def mend_file(self) -> None:
         """Load new keys from the file, and write back the keys that have vanished from it."""
-        self._keep(b"")
+        await self._keep(b"")
 
-    def _keep(self, lines: bytes) -> None:
+    async def _keep(self, lines: bytes) -> None:
         """Merge the keys in memory, in the file and in `lines`, and keep them all in both places.
 
         A disk error is recorded in `_disk_error` and not raised. The keys are then still in
         memory, and decrypt variables.
         """
-        self._ciphers |= ciphers_in(lines, self.ciphers())
+        async with self._file_lock:
+            self._ciphers |= ciphers_in(lines, self.ciphers())
+            await self._merge_with_file()
+
+    async def _merge_with_file(self) -> None:
         stored_before = self._stored
         self._stored = set()
         try:
@@ -563,7 +576,7 @@ class Keyring:
                 )
             if not self._ciphers.keys() <= self._stored:
                 added = [one for id_, one in self._ciphers.items() if id_ not in stored]
-                self._store(content, added)
+                await self._store(content, added)
         except JournalError as error:
             if not self._disk_error:
                 self._logger.warning("keyring is unusable", error=str(error))
@@ -571,7 +584,7 @@ class Keyring:
         else:
             self._disk_error = ""
 
-    def _store(self, content: bytes, added: list[Cipher]) -> None:
+    async def _store(self, content: bytes, added: list[Cipher]) -> None:
         """Make the file durable, with its `content` and the `added` keys.
 
         A key that is found in the file may not be durable: the sync after a rename may have failed,
@@ -580,26 +593,29 @@ class Keyring:
         after a failed sync the file is rewritten, because a second sync may succeed without saving
         anything.
         """
+        key_ids = set(self._ciphers)  # without a key that is created during the write
         if added or self._is_file_doubtful:
             # Keep the lines that are not valid keys: one may be a key with a typing error.
             kept = b"".join(line + b"\n" for line in content.splitlines())
-            self._replace_file(kept + _lines_of(added))
+            await self._replace_file(kept + _lines_of(added))
         else:
-            self._sync_file()
-        self._stored = set(self._ciphers)
+            await self._sync_file()
+        self._stored = key_ids
 
-    def _replace_file(self, content: bytes) -> None:
+    async def _replace_file(self, content: bytes) -> None:
+        replace = partial(self._disk.replace_file, KEYRING_FILE, content)
         try:
-            self._disk.replace_file(KEYRING_FILE, content)
-        except UnsyncedNameError:
+            await self._disk.compute(replace)
+        except UnsyncedNameError, asyncio.CancelledError:
+            # After a cancellation the thread goes on, and nobody learns whether its sync failed.
             self._is_file_doubtful = True
             raise
         self._is_file_doubtful = False
 
-    def _sync_file(self) -> None:
+    async def _sync_file(self) -> None:
         try:
-            self._disk.sync_file(KEYRING_FILE)
-        except JournalError:
+            await self._disk.compute(partial(self._disk.sync_file, KEYRING_FILE))
+        except JournalError, asyncio.CancelledError:
             self._is_file_doubtful = True
             raise
 

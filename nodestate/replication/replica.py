@@ -411,7 +411,7 @@ class Replica:
             # A tick that failed may have applied entries without writing the applied index.
             self._advance_recovery()
             self._recovery.close()
-            self.keyring.mend_file()
+            await self.keyring.mend_file()
         if self._journal is not None:
             self._journal.close()
 

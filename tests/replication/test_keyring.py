@@ -3,6 +3,7 @@ servers that lack them.
 """
 
 import asyncio
+import threading
 from contextlib import closing
 
 import pytest
@@ -214,14 +215,14 @@ async def test_a_keyring_restored_on_one_server_lets_a_peer_decrypt_variables(se
     assert [len(content.split()) for content in servers.files()[:2]] == [2, 2]
 
 
-def test_a_failing_disk_is_logged_once(servers, monkeypatch):
+async def test_a_failing_disk_is_logged_once(servers, monkeypatch):
     def fail(_):
         raise JournalError("input/output error")
 
     monkeypatch.setattr(servers.disks["a"], "read_file", fail)
 
     for _ in range(3):
-        servers.keyrings["a"].mend_file()
+        await servers.keyrings["a"].mend_file()
 
     assert [line["event"] for line in servers.logs] == ["keyring is unusable"]
 
@@ -282,11 +283,49 @@ async def test_a_key_that_an_operator_has_added_is_confirmed_only_after_a_sync(
     assert servers.files()[0] == OLD_KEY + NEW_KEY
 
 
+@pytest.mark.parametrize("call", ["replace_file", "sync_file"])
+async def test_no_sync_of_the_keyring_blocks_the_event_loop(
+    servers, real_disk, tmp_path, monkeypatch, call
+):
+    """All servers store a key at once, so a slow disk would cost the cluster its leader."""
+    threads = []
+    monkeypatch.setattr(
+        real_disk, call, lambda *_: threads.append(threading.current_thread())
+    )
+    if call == "sync_file":
+        (tmp_path / KEYRING_FILE).write_bytes(NEW_KEY)
+
+    await servers.keyrings["a"].answer(NEW_KEY)
+
+    assert len(threads) == 1
+    assert threads != [threading.current_thread()]
+
+
+async def test_keys_that_arrive_during_a_write_are_confirmed_only_after_their_own(
+    servers,
+):
+    keyring, disk = servers.keyrings["a"], servers.disks["a"]
+    writes = asyncio.Semaphore(0)
+    disk.delay = writes.acquire
+    first = asyncio.create_task(keyring.answer(OLD_KEY))
+    second = asyncio.create_task(keyring.answer(NEW_KEY))
+    await settle()
+    assert not first.done()
+
+    writes.release()
+    await settle()
+    assert (first.done(), second.done()) == (True, False)
+
+    writes.release()
+    await second
+    assert disk.read_file(KEYRING_FILE) == OLD_KEY + NEW_KEY
+
+
 async def test_a_sound_keyring_is_not_written_again(servers, real_disk, monkeypatch):
     await servers.write("a")
     monkeypatch.setattr(real_disk, "replace_file", None)
 
-    servers.keyrings["a"].mend_file()
+    await servers.keyrings["a"].mend_file()
     await servers.write("a")
     servers.restart("a")
     await servers.write("a")
@@ -305,7 +344,7 @@ async def test_a_linked_keyring_stays_a_link_after_a_failed_read(
 
     with monkeypatch.context() as broken:
         broken.setattr(real_disk, "read_file", fail)
-        keyring.mend_file()
+        await keyring.mend_file()
     await keyring.answer(OLD_KEY)
 
     assert (tmp_path / KEYRING_FILE).is_symlink()
@@ -318,8 +357,8 @@ async def test_a_keyring_whose_sync_has_failed_is_written_anew(servers, tmp_path
     doubtful = file.stat().st_ino
 
     with failing_directory_syncs():
-        servers.keyrings["a"].mend_file()
-    servers.keyrings["a"].mend_file()
+        await servers.keyrings["a"].mend_file()
+    await servers.keyrings["a"].mend_file()
 
     assert file.stat().st_ino != doubtful
     assert file.read_bytes() == OLD_KEY
@@ -334,7 +373,7 @@ async def test_after_a_failed_sync_no_key_is_confirmed_until_the_keyring_is_rewr
     keyring, file = servers.keyrings["a"], tmp_path / KEYRING_FILE
     file.write_bytes(OLD_KEY)
     with failing_directory_syncs():
-        keyring.mend_file()
+        await keyring.mend_file()
 
     with monkeypatch.context() as full:
         full.setattr(real_disk, "replace_file", refuse)

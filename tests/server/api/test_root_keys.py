@@ -272,7 +272,7 @@ async def test_removing_a_root_key_reports_its_period_of_use_and_erases_the_key_
 
     first, again = await remove(api, old), await remove(api, old)
     await api.services.keyring.erase_removed()
-    api.services.keyring.mend_file()
+    await api.services.keyring.mend_file()
 
     assert first.json == again.json
     assert first.json["UsedFromTime"] == variable.create_time

@@ -164,7 +164,7 @@ async def save_keyring(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/snapshot/keyring` with every root key, one on each line."""
     keyring = call.backend.keyring
     await _catch_up(call)
-    keyring.mend_file()
+    await keyring.mend_file()
     await keyring.fetch(call.backend.view.state().root_keys)
     call.permit_again()
     if missing := keyring.missing_key_ids():
