@@ -87,7 +87,7 @@ FINALITY: Final = "what has ended stays so"
 REST: Final = "work comes to rest"
 RECORDS: Final = "records of work agree"
 ENDING_SOON_NS: Final = 90 * 10**9
-"""Longer than any quiet time in which a cluster at rest is watched."""
+"""A hold that ends within this time is pending work; longer than any drawn `quiet_ms`."""
 
 _Changed = AllocationPlaced | AllocationUpdated | AllocationMarked | AllocationReported
 GroupKey = tuple[JobKey, str]
@@ -149,8 +149,10 @@ class WorkJudge:
                             self.drained[key] = strategy.ignore_system_jobs
                 case (NodeDrainUpdated(key=key), SetDrain()) | (NodePurged(key=key), _):
                     self.drained.pop(key, None)
-                case NodeChanged(key=key, node=node), EndHolds() if not node.holds:
-                    self.drained.pop(key, None)
+                case NodeChanged(key=key, node=node), EndHolds():
+                    # A node without holds may still be ineligible, and then gets no new work.
+                    if node.scheduling_eligibility == ELIGIBLE:
+                        self.drained.pop(key, None)
                 case StateRestored(), _:
                     self.drained.clear()
                 case NodeChanged(key=key, node=node), _ if is_released_by_rules(
@@ -498,7 +500,7 @@ def unfinished(
 
 
 def ending_holds(state: State, now_ns: int) -> Iterator[str]:
-    """Yield the holds that end so soon that the cluster is not at rest before."""
+    """Yield the holds whose end would be written while the cluster has to be quiet."""
     for node in state.nodes.values():
         for hold in node.holds or ():
             if 0 < hold.until.ns < now_ns + ENDING_SOON_NS:

@@ -199,7 +199,9 @@ class _Deadlines:
                 self._has_deadline[change.node] = change.has_deadline
             if change.verb is not Verb.MOVE_DEADLINE:
                 yield change
-            elif change.modify_index >= self._step_index:  # a second report is void
+            elif change.modify_index >= self._step_index:
+                # `modify_index` holds the step's `decided_index`. The servers ignore a step that
+                # was decided before the last one was logged.
                 self._step_index = found.index
                 nodes = (node for node, has in self._has_deadline.items() if has)
                 yield from (Change(change.verb, node) for node in nodes)

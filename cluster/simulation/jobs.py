@@ -115,7 +115,7 @@ class SimulatedJobs(Jobs):
     """The simulated agents and operators of one run, which call simulated servers in memory.
 
     `reports` holds the reports of node conditions that a server has acknowledged, and `token_uses`
-    what the servers have made of tokens.
+    whether a server accepted a token each time that it was shown.
     """
 
     def __init__(self, stage: SimulatedStage, seed: int) -> None:

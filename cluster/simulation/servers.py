@@ -415,7 +415,7 @@ class SimulatedCluster:
         self.servers: dict[str, SimulatedServer] = {}
         self.start_counts: Counter[str] = Counter()
         self.true_time = TrueTime(names, loop.time)
-        self.slept_ns = 0
+        self.sleeps_ns: list[int] = []
         self.on_sleep: Callable[[int], None] = lambda _: None
         self.apply_delays_ms = dict.fromkeys(names, 0)
         self.apply_delay_counts: Counter[str] = Counter()
@@ -437,7 +437,7 @@ class SimulatedCluster:
         self.true_time.on_move(name, by_ns)
         if name in self.servers:
             self.servers[name].own_clock.offset_ns += by_ns
-        if abs(self.true_time.offsets_ns[name] - self.slept_ns) >= WRONG_NS_MIN:
+        if abs(self.true_time.offsets_ns[name] - sum(self.sleeps_ns)) >= WRONG_NS_MIN:
             self.wrong_clocks.add(name)
 
     def sleep(self, by_ns: int) -> None:
@@ -445,7 +445,7 @@ class SimulatedCluster:
 
         The loop's time stands still, so each timer keeps the time that it had left.
         """
-        self.slept_ns += by_ns
+        self.sleeps_ns.append(by_ns)
         for name in self.configs:
             self.move_clock(name, by_ns)
             self.boot_offsets_s[name] += by_ns / 1e9

@@ -225,8 +225,9 @@ def _judge_log(
     judge.violations += wrongly_blamed(bodies)
     for text in left_behind(reference.state, work.drained, served):
         judge.blame(DRAINS, text)
-    true_ns = range(loop.START_NS, SimulatedClock().now_ns() + cluster.slept_ns)
-    for text in untimely(bodies, true_ns, cluster.wrong_clocks, scenario.servers):
+    true_ns = range(loop.START_NS, SimulatedClock().now_ns())
+    sleeps_ns, wrong = cluster.sleeps_ns, cluster.wrong_clocks
+    for text in untimely(bodies, true_ns, sleeps_ns, wrong, scenario.servers):
         judge.blame(TIMELY, text)
     judge.count(f"ended at state version {reference.state.version}")
     return reference, work.counts + steps.counts

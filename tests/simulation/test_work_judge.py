@@ -25,6 +25,7 @@ from nodestate.model.allocation import DesiredTransition
 from nodestate.model.command import (
     CompletedDrain,
     CompleteDrains,
+    EndHolds,
     MarkAllocations,
     UpdateEvaluations,
 )
@@ -132,6 +133,25 @@ def test_the_drain_check_keeps_tracking_a_reopened_node_unless_only_rules_held_i
     judge.observe(Replayed(cluster.index, NOTHING, before, cluster.state, [event]))
 
     assert (key in judge.drained) == (owners != ("rule:disk",))
+
+
+@pytest.mark.parametrize("eligibility", ["eligible", "ineligible"])
+def test_the_drain_check_keeps_tracking_a_node_that_is_closed_after_its_hold(
+    cluster, eligibility
+):
+    key = cluster.key(1)
+    held = cluster.state.nodes[key]
+    node = replace(held, scheduling_eligibility=eligibility)
+    event = NodeEligibilityUpdated(key, node, previous=availability(held))
+    command = EndHolds(at_ns=NOW_NS, keys=(key,), seed=b"")
+    judge = WorkJudge()
+    judge.drained[key] = False
+
+    judge.observe(
+        Replayed(cluster.index, command, cluster.state, cluster.state, [event])
+    )
+
+    assert (key in judge.drained) == (eligibility == "ineligible")
 
 
 def test_more_migration_marks_than_max_parallel_are_found(cluster):
