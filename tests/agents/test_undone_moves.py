@@ -205,6 +205,30 @@ async def test_the_work_goes_on_with_a_disk_that_has_come_back(
     assert writers(node, NEW) == [BACK, NEW]
 
 
+@pytest.mark.parametrize("end", ["stopped", "collected", "moved on", "undone"])
+@virtual
+async def test_a_sibling_stands_in_for_a_copy_only_if_a_restore_has_undone_it(
+    node, tmp_path, end
+):
+    """`SECOND` has replaced `AWAY` during a disconnect. `AWAY` went on, and moves here now."""
+    node.machine.folders.root = tmp_path
+    node.start()
+    answer_with(node, DiskFault.LONG_SILENT.page())
+    await place(node, SECOND, AWAY)
+    assert writers(node, SECOND) == [SECOND]
+    if end != "undone":
+        await stop(node, SECOND)
+    if end == "moved on":
+        write(node, SECOND, b"second")
+        await lend(node, SECOND, FURTHER)
+    if end in ("collected", "undone"):
+        node.forget()
+
+    await receive(node, NEW, AWAY, (AWAY,))
+
+    assert writers(node, NEW) == ([SECOND, NEW] if end == "undone" else [NEW])
+
+
 @virtual
 async def test_a_disk_is_lent_from_the_forgotten_successor_that_has_it(node, tmp_path):
     snapshot = await run_first(node, tmp_path)

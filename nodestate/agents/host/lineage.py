@@ -81,6 +81,10 @@ class Lineage:
         seen = set(line)
         for ancestor in line:
             branch = self._branch(ancestor, seen)
+            # An ancestor on another node may have outlasted its successors here, as after a
+            # reconnect. Unless a restore has cut them off, only that node knows where the disk is.
+            if ancestor not in self._jobs and not any(map(self._is_abandoned, branch)):
+                continue
             if self._started_ns(ancestor) <= started_ns:
                 branch.remove(ancestor)
             branch.sort(key=self._started_ns)
@@ -126,6 +130,9 @@ class Lineage:
 
     def is_sticky(self, id_: str) -> bool:
         return id_ in self._records and self._records[id_].is_sticky
+
+    def _is_abandoned(self, id_: str) -> bool:
+        return id_ in self._records and self._records[id_].abandoned_ns > 0
 
     def _started_ns(self, id_: str) -> int:
         tasks = self._records[id_].tasks.values() if id_ in self._records else ()
