@@ -28,6 +28,7 @@ from nodestate.model.allocation import (
     AllocState,
 )
 from nodestate.model.encoding import TIME_NS_MAX
+from nodestate.model.ends import TASK_KILLED
 from nodestate.model.evaluation import EVAL_CANCELED, Trigger
 from nodestate.model.event import (
     AllocationUpdated,
@@ -56,8 +57,6 @@ NODE_DISCONNECTED: Final = "alloc is unknown since its node is disconnected"
 IN_DOUBT: Final = "alloc is unknown since most nodes fell silent together"
 TIMEOUT: Final = "created for delayed disconnect timeout"
 NOTHING_UNKNOWN: Final = "no allocation is unknown any more"
-TASK_KILLED: Final = "Killed"
-"""The type of the task event that follows a kill."""
 
 
 def disconnect_of(allocation: Allocation, job: Job | None) -> Disconnect:

@@ -6,11 +6,10 @@ is.
 """
 
 from collections.abc import Callable
-from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.fsm.disconnects import TASK_KILLED, restore_index
+from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.shutdowns import WorkView
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
@@ -22,11 +21,14 @@ from nodestate.model.allocation import (
     TaskState,
     has_timed_out,
 )
-from nodestate.model.versions import CUT_SHORT_VERSION, UNDONE_STOPS_VERSION
-
-_RUN_EVENT_TYPES: Final = frozenset(
-    {"Started", "Terminated", "Restarting", TASK_KILLED}
+from nodestate.model.ends import (
+    TASK_KILLED,
+    have_succeeded,
+    is_unfinished,
+    needed_tasks,
 )
+from nodestate.model.job import TaskGroup
+from nodestate.model.versions import CUT_SHORT_VERSION, UNDONE_STOPS_VERSION
 
 
 def failed_if_cut_short(
@@ -37,7 +39,7 @@ def failed_if_cut_short(
     This applies to work that was stopped for a move or the loss of its node, or by a stop that a
     restore has undone since. Work that its job does not want any more stays complete. So does
     work that was killed for its `max_run_duration`, or that is stored as complete already. Only
-    the tasks that do the work are looked at (`_needed_tasks`).
+    the tasks that do the work are looked at (`needed_tasks`).
     """
     if (
         sent.client_status != COMPLETE
@@ -47,7 +49,7 @@ def failed_if_cut_short(
         return sent
     is_cut: Callable[[TaskState], bool]
     if state.version >= CUT_SHORT_VERSION and _is_still_wanted(state, stored):
-        is_cut = _is_unfinished
+        is_cut = is_unfinished
     elif (
         state.version >= UNDONE_STOPS_VERSION
         and stored.create_index < restore_index(state)
@@ -58,7 +60,7 @@ def failed_if_cut_short(
         return sent
     states = sent.task_states or {}
     killed: dict[str, TaskState] = {}
-    for name in _needed_tasks(state, stored):
+    for name in needed_tasks(_group_of(state, stored)):
         task = states.get(name)
         if task and is_cut(task):
             killed[name] = replace(task, failed=True)
@@ -86,8 +88,9 @@ def has_done_its_work(view: WorkView, one: Allocation) -> bool:
     """
     if not one.job_type.runs_to_completion or one.client_status != COMPLETE:
         return False
-    tasks = [(one.task_states or {}).get(name) for name in _needed_tasks(view, one)]
-    return all(task and task.events and not _is_unfinished(task) for task in tasks)
+    names = needed_tasks(_group_of(view, one))
+    tasks = [(one.task_states or {}).get(name) for name in names]
+    return all(task and task.events and not is_unfinished(task) for task in tasks)
 
 
 def have_tasks_succeeded(view: WorkView, one: Allocation) -> bool:
@@ -95,11 +98,8 @@ def have_tasks_succeeded(view: WorkView, one: Allocation) -> bool:
 
     An agent may report that, and fall silent before it reports the allocation's end.
     """
-    states = one.task_states
-    if not (states and one.job_type.runs_to_completion):
-        return False
-    tasks = [states.get(name) for name in _needed_tasks(view, one) or states]
-    return all(x and x.is_successful and not _is_unfinished(x) for x in tasks)
+    is_batch = one.job_type.runs_to_completion
+    return is_batch and have_succeeded(_group_of(view, one), one.task_states)
 
 
 def _is_still_wanted(state: State, stopped: Allocation) -> bool:
@@ -107,29 +107,10 @@ def _is_still_wanted(state: State, stopped: Allocation) -> bool:
     return job is not None and not job.stop and stopped.is_work_wanted
 
 
-def _needed_tasks(view: WorkView, one: Allocation) -> list[str]:
-    """Return the names of the tasks that do the work: the leader task, or else all main tasks.
-
-    The list is empty if the allocation's job version or group is unknown.
-    """
+def _group_of(view: WorkView, one: Allocation) -> TaskGroup | None:
     job = view.job_of(one)
-    group = job.group(one.task_group) if job else None
-    if group is None:
-        return []
-    leaders = [task.name for task in group.tasks if task.leader]
-    return leaders or [task.name for task in group.tasks if not task.lifecycle]
+    return job.group(one.task_group) if job else None
 
 
 def _was_killed(task: TaskState) -> bool:
     return task.events[-1].type == TASK_KILLED if task.events else False
-
-
-def _is_unfinished(task: TaskState) -> bool:
-    """Say whether the task's events show that its work is unfinished; false without events.
-
-    The work is finished only if the task's last run exited by itself with code 0.
-    """
-    if not task.events:
-        return False
-    last = next((x for x in reversed(task.events) if x.type in _RUN_EVENT_TYPES), None)
-    return last is None or last.type != "Terminated" or last.exit_code != 0

@@ -15,6 +15,7 @@ from nodestate.model.allocation import (
     TIMED_OUT,
     DeploymentStatus,
     StopReason,
+    TaskEvent,
     TaskState,
 )
 from nodestate.model.deployment import Deployment
@@ -179,6 +180,16 @@ def test_a_batch_verdict_ignores_cancelled_copies_and_losses_beyond_the_count(ca
     observed.allocations = allocations
 
     assert judge(observed) == verdict
+
+
+@pytest.mark.parametrize("number", [0, 1])
+@pytest.mark.parametrize("end", ["Terminated", "Killed"])
+def test_lost_batch_work_is_done_if_its_task_had_succeeded(number, end):
+    events = TaskEvent(type="Started"), TaskEvent(type=end)
+    states = {"t": TaskState(state="dead", events=events)}
+    lost = replace(numbered(number, "lost", StopReason.NODE_DOWN), task_states=states)
+
+    assert (judge(seen(BATCH, lost)) == Done()) is (end == "Terminated")
 
 
 def test_sysbatch_allocations_with_the_same_name_are_judged_per_node():

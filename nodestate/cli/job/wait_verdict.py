@@ -20,6 +20,7 @@ from nodestate.model.allocation import (
     present_health,
 )
 from nodestate.model.deployment import DEPLOYMENT_FAILED, ROLLING_BACK, Deployment
+from nodestate.model.ends import have_succeeded
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import Job, JobType, version_key
 from nodestate.model.order import CREATED
@@ -142,9 +143,7 @@ class Observed:
         is_batch = self.job.type.runs_to_completion
         found = []
         for one in self.current:
-            is_done = (
-                is_batch and one.client_status == COMPLETE and not has_timed_out(one)
-            )
+            is_done = is_batch and _has_ended(one, self.job) and not has_timed_out(one)
             if not is_done and self.job.group(one.task_group):
                 found.append(one)
         return found
@@ -165,6 +164,13 @@ def _is_wanted(one: Allocation) -> bool:
     return one.desired_status == RUN and one.client_status != LOST
 
 
+def _has_ended(one: Allocation, job: Job) -> bool:
+    """Say whether batch work is complete, or had succeeded when its node fell silent."""
+    if one.client_status == LOST:
+        return have_succeeded(job.group(one.task_group), one.task_states)
+    return one.client_status == COMPLETE
+
+
 def _holds_place(one: Allocation, job: Job, wanted_names: set[str]) -> bool:
     """Say whether a batch allocation that has no replacement counts as an instance of the job."""
     if _is_wanted(one):
@@ -179,7 +185,7 @@ def _holds_place(one: Allocation, job: Job, wanted_names: set[str]) -> bool:
         return True
     # An allocation whose number is beyond the group's count gets no replacement: a lower number
     # runs again instead, unless the work was finished before the allocation was moved or lost.
-    return one.client_status == COMPLETE and reason != StopReason.NOT_NEEDED
+    return _has_ended(one, job) and reason != StopReason.NOT_NEEDED
 
 
 def judge(observed: Observed) -> Verdict:
