@@ -497,8 +497,9 @@ class InstanceJudge:
             if any(run.task == WRITER for run in one.host.runs(one.record.id))
         ]
         chain = lives[max(writers, default=0) : end + 1]
-        # Work that the servers have forgotten or collected has no successor. The restore says so.
-        is_forgotten = any(one.is_undone or one.is_collected for one in chain)
+        # Work that a restore has undone has no successor, and the restore says so. Garbage
+        # collection is no excuse: it has to keep the records that lead to a wanted disk.
+        is_forgotten = any(one.is_undone for one in chain)
         return (
             (is_forgotten and not life.record.previous_allocation)
             or any(one.is_canary for one in chain[1:])
