@@ -268,6 +268,12 @@ async def shell(site, text):
     return output.decode()
 
 
+def forgotten_disks(capfd):
+    """Return the directories that node 1 has logged since the last call."""
+    line = r"forgotten disk.*?(/[^\s\"]*/node1/alloc/[-\w]+)"
+    return re.findall(line, capfd.readouterr().err)
+
+
 def steps_of_the_guide():
     guide = Path(__file__).parents[2] / "docs/operate/backup-and-recovery.md"
     section = guide.read_text().partition("### Go on with either copy of a disk")[2]
@@ -275,7 +281,9 @@ def steps_of_the_guide():
 
 
 @pytest.mark.release
-async def test_after_a_restore_the_guide_goes_on_with_either_copy_of_a_disk(tmp_path):
+async def test_after_a_restore_the_guide_goes_on_with_either_copy_of_a_disk(
+    tmp_path, capfd
+):
     text = "echo $NOMAD_ALLOC_ID >>local/f; touch ready; exec sleep 300"
     group = {"EphemeralDisk": {"SizeMB": 10, "Migrate": True}}
     group |= {"Update": {"MaxParallel": 0}}
@@ -293,14 +301,18 @@ async def test_after_a_restore_the_guide_goes_on_with_either_copy_of_a_disk(tmp_
 
     async def move_and_restore(*, skipped_count):
         await site.client.nodes.drain(identity(site, 0)[0], DrainSpec(deadline=-1))
-        taker, rows = await running_on(1)
+        taker, _ = await running_on(1)
+        # The disk goes on to an allocation that `job status` cannot name.
+        await site.client.jobs.register(job("db", script(f"  {text}"), group=group))
+        await allocation_on(site, 1, "complete")
+        _, rows = await running_on(1)
         await restore()
         await allocation_on(site, 0, "failed")
         status = await shell(site, "nodestate job status db")
         assert f"allocation {taker[:8]} on node node1" in status
         names = {
             "OLD": re.search(r"(/\S+) is out of date", status)[1],
-            "NEW": f"{tmp_path}/node1/alloc/{taker}",
+            "NEW": (await soon(lambda: forgotten_disks(capfd)))[-1],
             "JOB": "db",
             "ssh NODE": "",
         }
@@ -325,7 +337,7 @@ async def test_after_a_restore_the_guide_goes_on_with_either_copy_of_a_disk(tmp_
 
         newer_rows = await move_and_restore(skipped_count=0)
         third, rows = await running_on(0)
-        assert (len(newer_rows), rows) == (3, [*newer_rows, third])
+        assert (len(newer_rows), rows) == (4, [*newer_rows, third])
 
         # The disk comes back through two allocations that node 0 never hears of.
         await site.client.nodes.drain(identity(site, 0)[0], DrainSpec(deadline=-1))

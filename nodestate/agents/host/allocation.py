@@ -418,7 +418,16 @@ class HostAllocation(Work):
 
     @override
     def drop(self, now_ns: int) -> None:
-        self.recorder.put(inputs.dropped(self.record, self.recorder.now()))
+        record = self.record
+        if record.migrates and record.has_run_here and not record.is_over:
+            # No server knows this disk any more. The guide to restores sends operators here.
+            log.warning(
+                "forgotten disk",
+                name=self.assignment.name,
+                directory=str(self._site.machine.folders.root / self.assignment.id),
+                **self.assignment.job_in_logs,
+            )
+        self.recorder.put(inputs.dropped(record, self.recorder.now()))
 
     def interrupt(self) -> None:
         self.recorder.put(inputs.interrupted(self.record))
