@@ -78,11 +78,28 @@ def _is_traced(present: State, restored: State, holder: Allocation) -> bool:
         previous = present.allocations.get(previous_id)
         if previous is None:
             # Without a predecessor, the disk is a new one, as of a job that was stopped and run again.
-            return has_records and bool(previous_id)
+            is_new = not previous_id or _has_begun_anew(present, restored, holder)
+            return has_records and not is_new
         if previous.node_key != holder.node_key and not has_records:
             break
         previous_id = previous.previous_allocation
     return False
+
+
+def _has_begun_anew(present: State, restored: State, holder: Allocation) -> bool:
+    """Say whether the job was purged, stopped or scaled to 0 between the snapshot and the holder.
+
+    The job's kept versions tell that even after the new disk's first user has been collected.
+    """
+    then = restored.job(holder.job_key)
+    if then is None or then.create_index != holder.job_create_index:
+        return True
+    return any(
+        job.stop or not ((group := job.group(holder.task_group)) and group.count)
+        for job in present.versions_of(holder.job_key)
+        if job.create_index == then.create_index
+        and then.version < job.version < holder.job_version
+    )
 
 
 def repeated_batch_jobs(present: State, restored: State) -> Steps[list[str]]:

@@ -106,6 +106,28 @@ def test_a_disk_is_left_behind_if_the_restored_state_cannot_find_its_latest_data
     assert finish(disks_left_behind(present, restored)) == names
 
 
+@pytest.mark.parametrize(
+    ("between", "names"),
+    [
+        (DB, []),
+        (replace(DB, stop=True), LEFT_HERE),
+        (replace(DB, task_groups=(replace(DB.task_groups[0], count=0),)), LEFT_HERE),
+        (None, LEFT_HERE),
+    ],
+    ids=["updated", "stopped", "scaled to 0", "purged"],
+)
+def test_a_new_disk_is_told_by_the_jobs_versions_once_its_first_user_is_collected(
+    between, names
+):
+    now = replace(DB, version=2) if between else replace(DB, create_index=99)
+    own = {"job_version": now.version, "job_create_index": now.create_index}
+    present = state_of(now, running(3, on=1, **own))
+    if between:
+        present.put(State.job_versions, replace(between, version=1))
+
+    assert finish(disks_left_behind(present, state_of(DB, FIRST))) == names
+
+
 def test_an_agent_knows_no_move_from_before_its_upgrade():
     present, restored = state_of(DB, *BACK), state_of(DB, FIRST, agent="0.14.0")
 
