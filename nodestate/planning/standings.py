@@ -20,6 +20,7 @@ from nodestate.model.evaluation import Trigger
 from nodestate.model.job import Job, TaskGroup, version_key
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, mapped
 from nodestate.planning.disconnects import Absence
+from nodestate.planning.disks import holder_of
 from nodestate.planning.reconciled import (
     DelayedReschedule,
     ReconcilerInput,
@@ -260,9 +261,12 @@ def _awaits_node(inputs: ReconcilerInput, ended: Allocation) -> bool:
     """Say whether the replacement of an ended allocation with state waits for the node's boot.
 
     Batch work does not wait, because the node's return would not evaluate its job. Neither does
-    work that was sent away.
+    work that was sent away, or that has ended before it ran and whose data is on another node.
     """
-    return not (ended.is_finished or ended.is_migrating) and stays(inputs.view, ended)
+    if ended.is_finished or ended.is_migrating or not stays(inputs.view, ended):
+        return False
+    holder = holder_of(inputs.view, ended)
+    return holder is None or holder.node_key == ended.node_key
 
 
 def _is_last_run(
