@@ -598,7 +598,7 @@ def decide_mark_allocations(
             continue
         transition = _merged(allocation.desired_transition, command.transition)
         if allocation.id in first_ids:
-            transition = replace(transition, start_first=True)
+            transition = replace(transition, start_first=True, needs_room=UNSET)
         wished = replace(allocation, desired_transition=transition)
         events = decide_mark(state, wished, entry, is_drain=command.is_drain)
         if command.is_drain and not events:
@@ -663,6 +663,8 @@ def _drainable(
             continue
         if not command.is_paced and is_forced(strategy, command.at_ns):
             unpaced.append(allocation)
+        elif command.is_paced and allocation.needs_room:
+            unpaced.append(allocation)  # its first mark has used the budget
         elif allocation.id not in copy_ids:
             paced.append(allocation)
             if would_start_first(state, allocation, strategy):
@@ -727,6 +729,7 @@ def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransit
         ),
         no_shutdown_delay=known.no_shutdown_delay or more.no_shutdown_delay,
         start_first=more.start_first if more.migrate else known.start_first,
+        needs_room=more.needs_room if more.migrate else known.needs_room,
     )
 
 

@@ -310,13 +310,12 @@ def drain_end(
 
     A drain waits until its service and batch allocations are client-terminal, and then marks the
     system allocations to migrate. At the deadline it marks all allocations, and waits for no agent.
-    An outgoing allocation, which runs until its copy is healthy, is then marked again so that it
-    stops without waiting for the copy.
+    An allocation that waits for its copy or for room is then marked again, so that it stops.
     """
     unfinished = [one for one in work if is_unfinished(one)]
     if unfinished and not is_forced(strategy, at_ns):
         return None
-    to_mark = [one for one in unfinished if is_unmarked(one) or one.is_outgoing]
+    to_mark = [one for one in unfinished if is_unmarked(one) or one.outlasts_mark]
     if not strategy.ignore_system_jobs:
         to_mark += [one for one in work if one.job_type.is_daemon and is_unmarked(one)]
     return DrainEnd(to_mark, is_forced=bool(unfinished))

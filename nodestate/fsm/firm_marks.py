@@ -72,8 +72,7 @@ def _must_stop(state: State, node: Node, one: Allocation) -> bool:
 
 
 def _is_leaving(one: Allocation) -> bool:
-    # An outgoing allocation is not sent away yet: it stays if its drain is cancelled.
-    return one.is_migrating and not (one.is_terminal or one.is_outgoing)
+    return one.is_migrating and not (one.is_terminal or one.outlasts_mark)
 
 
 def _decide_move(one: Allocation, entry: AppliedEntry) -> Event:

@@ -90,8 +90,8 @@ def decide_cancelled_moves(
     If the copy is available already, the outgoing allocation is stopped. Otherwise the outgoing
     allocation stays and loses its mark to migrate, and the copy is stopped. But if the node is down
     or disconnected, and no doubt covers the allocation, only `start_first` is cleared, and the move
-    goes on. In a shutdown, every live allocation that is marked to migrate is treated like an
-    outgoing one. The caller must create evaluations for the jobs.
+    goes on. An allocation that `needs_room` is treated like an outgoing one, and in a shutdown so
+    is every live one that is marked to migrate. The caller must create evaluations for the jobs.
     """
     events: list[Event] = []
     # In a shutdown, an allocation that is marked to migrate runs on until there is room for it.
@@ -99,10 +99,12 @@ def decide_cancelled_moves(
     for one in state.allocations_on(key):
         if is_relieved(state, one):
             events.append(decide_stop(one, StopReason.MIGRATING, entry))
-        elif one.is_outgoing or (
+        elif one.outlasts_mark or (
             is_shutdown and one.is_migrating and not one.is_terminal
         ):
-            transition = replace(one.desired_transition, start_first=UNSET)
+            transition = replace(
+                one.desired_transition, start_first=UNSET, needs_room=UNSET
+            )
             next_id = one.next_allocation
             if not state.nodes[key].is_silent or is_in_doubt(state, one):
                 copy = state.allocations.get(next_id)

@@ -508,6 +508,8 @@ class DesiredTransition(Record, frozen=True, kw_only=True):
     """Tells the agent to skip the `shutdown_delay` of the group and its tasks."""
     start_first: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
     """With `migrate`: the allocation keeps running until its `next_allocation` is healthy."""
+    needs_room: Annotated[bool | msgspec.UnsetType, Since(15)] = msgspec.UNSET
+    """With `migrate`: the allocation keeps running until its replacement is placed."""
 
 
 class RescheduleEvent(Record, frozen=True, kw_only=True):
@@ -681,6 +683,16 @@ class Allocation(Record, frozen=True, kw_only=True):
     def is_outgoing(self) -> bool:
         """Say whether a drain keeps it running until its replacement is healthy."""
         return self.desired_transition.start_first is True and not self.is_terminal
+
+    @property
+    def needs_room(self) -> bool:
+        """Say whether a drain keeps it running until its replacement is placed."""
+        return self.desired_transition.needs_room is True and not self.is_terminal
+
+    @property
+    def outlasts_mark(self) -> bool:
+        """Say whether it runs on though marked: a deadline marks it again, a cancel keeps it."""
+        return self.is_outgoing or self.needs_room
 
     @property
     def checks(self) -> str:

@@ -215,6 +215,8 @@ DRAINED_FAILURES_VERSION: Final = 15
 """A drain has a failed allocation rescheduled at once, if it waits for that allocation's disk."""
 SILENT_REPAIRS_VERSION: Final = 15
 """The repair of a silent node may begin while the node's drain waits only for disks."""
+NEEDED_ROOM_VERSION: Final = 15
+"""A drain's mark may say that the allocation stops only together with its replacement's placement."""
 LATEST_VERSION: Final = 15
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 14

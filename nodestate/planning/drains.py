@@ -38,7 +38,7 @@ from nodestate.model.command import (
 from nodestate.model.job import Job, JobKey, TaskGroup
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, ordered
-from nodestate.model.versions import DRAINED_FAILURES_VERSION
+from nodestate.model.versions import DRAINED_FAILURES_VERSION, NEEDED_ROOM_VERSION
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
 from nodestate.planning.observers import StateObserver
@@ -56,7 +56,8 @@ class DrainPlan(NamedTuple):
 
     `forced_ids` and `system_ids` are marked to migrate regardless of `migrate` limits, and
     `paced_ids` within those limits. An allocation among them that only runs until its replacement
-    is healthy (`is_outgoing`) is stopped instead. `completions` are applied after the marks.
+    is healthy (`is_outgoing`) is stopped instead. `holder_ids` are paced too, and their mark has
+    `needs_room`: room may be taken before the plan. `completions` are applied after the marks.
     `next_deadline_ns` is the earliest deadline of the remaining drains. `awaited_ids` have disks
     that a drain waits for. Of those, `held_ids` run on because their disks cannot follow;
     `without_room` has the reasons of those that lack only room. `overdue_ids` have failed, and are
@@ -72,11 +73,13 @@ class DrainPlan(NamedTuple):
     held_ids: frozenset[str] = frozenset()
     without_room: Mapping[str, AllocMetric] = frozendict()
     overdue_ids: tuple[str, ...] = ()
+    holder_ids: tuple[str, ...] = ()
 
     @property
     def is_empty(self) -> bool:
-        marks = self.forced_ids or self.paced_ids or self.system_ids or self.overdue_ids
-        return not (marks or self.completions)
+        paced = self.paced_ids or self.holder_ids
+        others = self.forced_ids or self.system_ids or self.overdue_ids
+        return not (paced or others or self.completions)
 
 
 def plan_drains(
@@ -105,6 +108,7 @@ def plan_drains(
     held_ids: set[str] = set()
     without_room: dict[str, AllocMetric] = {}
     overdue: list[str] = []
+    paced: list[str] = []
     for key in (yield from ordered(keys, str)):
         yield
         waiting.remove(key)
@@ -119,6 +123,13 @@ def plan_drains(
             if survey.take(key, node, allocations, disks):
                 waiting.add(key, deadline_ns(node.drain_strategy), allocations, disks)
                 awaited_ids.update(one.holder.id for one in disks.awaited)
+                # If a disk is no longer awaited, its holder is marked again, and so stops.
+                paced += (
+                    x.id
+                    for x in allocations
+                    if x.needs_room and x.id not in awaited_ids
+                    if not guard.skips(of_job(x.job_key))
+                )
                 held_ids |= disks.held_ids
                 without_room.update(disks.without_room)
                 if state.version >= DRAINED_FAILURES_VERSION:
@@ -128,15 +139,17 @@ def plan_drains(
         lambda one: is_relieved(state, one) and not guard.skips(of_job(one.job_key)),
         outgoing,
     )
-    paced = sorted(one.id for one in relieved)
+    paced += sorted(one.id for one in relieved)
     for job_key in sorted({job_key for job_key, _ in waiting.queues}):
         job = state.job(job_key)
         if job is not None and not guard.skips(of_job(job_key)):
             with guard.around(of_job(job_key)):
                 paced += yield from _movable_ids(state, job, waiting)
+    holder_ids = awaited_ids if state.version >= NEEDED_ROOM_VERSION else set[str]()
     return DrainPlan(
         forced_ids=tuple(survey.forced_ids),
-        paced_ids=tuple(paced),
+        paced_ids=tuple(id_ for id_ in paced if id_ not in holder_ids),
+        holder_ids=tuple(id_ for id_ in paced if id_ in holder_ids),
         system_ids=tuple(survey.system_ids),
         completions=tuple(survey.completions),
         next_deadline_ns=min(waiting.deadlines.values(), default=None),
@@ -166,10 +179,13 @@ def drain_commands(
 
     `size_max`, unless 0, overrides the limits on marks and drains per command.
     """
-    for ids, is_paced in (
-        (plan.forced_ids, False),
-        (plan.paced_ids, True),
-        (plan.system_ids, False),
+    move = DesiredTransition(migrate=True)
+    for ids, is_paced, transition in (
+        (plan.forced_ids, False, move),
+        (plan.paced_ids, True, move),
+        (plan.holder_ids, True, DesiredTransition(migrate=True, needs_room=True)),
+        (plan.system_ids, False, move),
+        (plan.overdue_ids, False, DesiredTransition(force_reschedule=True)),
     ):
         for batch in in_batches(ids, size_max or MARKS_PER_COMMAND_MAX):
             yield MarkAllocations(
@@ -177,18 +193,10 @@ def drain_commands(
                 asked_by=SERVER,
                 ids=batch,
                 seed=new_seed(),
+                transition=transition,
                 is_drain=True,
                 is_paced=is_paced,
             )
-    for batch in in_batches(plan.overdue_ids, size_max or MARKS_PER_COMMAND_MAX):
-        yield MarkAllocations(
-            at_ns=now_ns,
-            asked_by=SERVER,
-            ids=batch,
-            seed=new_seed(),
-            transition=DesiredTransition(force_reschedule=True),
-            is_drain=True,
-        )
     for drains in in_batches(plan.completions, size_max or DRAINS_PER_COMMAND_MAX):
         yield CompleteDrains(at_ns=now_ns, asked_by=SERVER, drains=drains)
 
@@ -342,7 +350,7 @@ class WaitingDrains(StateObserver):
         except Exception:
             self.remove(key)
             raise
-        if disks.ways:
+        if disks.ways or any(one.needs_room for one in found):
             self._changed_keys.add(key)
         if deadline is not None:
             self.deadlines[key] = deadline

@@ -2,7 +2,7 @@
 
 A drain asks before it stops one. All work on draining nodes competes for the same room, so its
 placements are tried together, after those of blocked jobs. The scheduler may yet choose other
-nodes, or give the room to a job that is submitted meanwhile.
+nodes, or give the room to a job that is submitted meanwhile; so the mark has `needs_room`.
 """
 
 from collections import Counter

@@ -131,7 +131,9 @@ def disk_lacks(state: State, disks: NodeDisks, now_ns: int) -> tuple[Missing, ..
             missing = Missing(holder, Lack.GIVEN_UP, heir)
         elif way is Way.BLOCKED:
             missing = Missing(holder, Lack.RECEIVER)
-        elif way is Way.FULL:
+        elif way is Way.FULL or (
+            heir.needs_room and group.name in groups_without_room(state, job.key)
+        ):
             missing = Missing(holder, Lack.ROOM)
         elif disk.is_being_copied:
             missing = Missing(holder, Lack.START, heir)

@@ -210,13 +210,14 @@ class ReconcilerInput(NamedTuple):
         return starts_first(self.job, running, marked.task_group, is_asked=is_asked)
 
     def needs_room_to_move(self, one: Allocation) -> bool:
-        """Say whether the allocation is to move only because its node shuts down.
+        """Say whether the allocation is stopped only if its replacement finds room.
 
-        Such an allocation is stopped only if its replacement finds room.
+        That holds if its mark says so, or if it moves only because its node shuts down.
         """
-        return keeps_work_through_shutdown(self.view.node(one.node_key)) and not stays(
-            self.view, one
-        )
+        node = self.view.node(one.node_key)
+        if one.needs_room and node and node.is_draining and not node.is_silent:
+            return True
+        return keeps_work_through_shutdown(node) and not stays(self.view, one)
 
     def has_ended_early(self, allocation: Allocation) -> bool:
         """Say whether the allocation is `complete` although its work is not done."""

@@ -254,6 +254,58 @@ def test_a_drain_stops_no_holder_for_room_that_other_drained_work_takes(rival):
     assert sorted(home(one) for one in everything if not one.is_terminal) == [0, 1]
 
 
+def overtaken(lose_room):
+    """Return a cluster whose receiver is lost between the drain's mark and the scheduler's plan."""
+    cluster = Copying(machine(1, cpu=500), wanted=needing(500, **MIGRATE))
+    assert cluster.drain(0, HOUR_S).move()
+    assert cluster.old.is_migrating
+    lose_room(cluster)
+    return cluster.rest()
+
+
+def take_room(cluster):
+    cluster.register(replace(needing(500), id="rival", priority=90))
+    (rival,) = cluster.state.open_evaluations_of(replace(cluster.job, id="rival").key)
+    cluster.evaluate(rival)
+
+
+@pytest.mark.parametrize(
+    ("lose_room", "lack"),
+    [(take_room, "room"), (lambda cluster: cluster.drain(1), "receiver")],
+)
+def test_a_marked_holder_runs_on_if_its_room_is_gone_before_the_plan(lose_room, lack):
+    cluster = overtaken(lose_room).after(HOUR_S - 1)
+    assert (cluster.old.desired_status, cluster.lacks()) == ("run", [lack])
+
+    assert cluster.add(machine(2)).rest().says() == ("disk", ["start"])
+
+
+@pytest.mark.parametrize(
+    "insist",
+    [
+        lambda cluster: cluster.after(HOUR_S),
+        lambda cluster: cluster.drain(0, -1),
+        lambda cluster: cluster.send_away(),
+    ],
+    ids=["deadline", "force", "alloc stop"],
+)
+def test_a_marked_holder_without_room_stops_when_it_must(insist):
+    assert insist(overtaken(take_room)).rest().old.is_client_terminal
+
+
+def test_a_marked_holder_stops_and_its_drain_ends_once_no_other_node_is_left():
+    cluster = overtaken(take_room).purge(1).rest()
+
+    assert cluster.old.is_client_terminal
+    assert not cluster.node.is_draining
+
+
+def test_a_marked_holder_without_room_stays_if_its_drain_is_cancelled():
+    cluster = overtaken(take_room).stop_drain(0).add(machine(2)).rest()
+
+    assert (cluster.live(), cluster.old.is_migrating) == ([cluster.old], False)
+
+
 def needing(cpu, **fields):
     task = {"Name": "app", "Driver": "exec", "Resources": {"CPU": cpu}}
     return job(Tasks=[task], **fields)

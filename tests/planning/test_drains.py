@@ -328,7 +328,7 @@ def test_a_node_whose_allocations_raise_leaves_none_of_them_waiting():
 
 
 @pytest.mark.parametrize(
-    "part", ["forced_ids", "paced_ids", "system_ids", "completions"]
+    "part", ["forced_ids", "paced_ids", "holder_ids", "system_ids", "completions"]
 )
 def test_a_drain_plan_with_any_mark_or_completion_is_not_empty(part):
     assert DrainPlan(next_deadline_ns=1).is_empty

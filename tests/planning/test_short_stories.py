@@ -121,6 +121,14 @@ def test_every_kind_of_event_is_in_the_generated_scenes():
             "",
             id="a drain waits for a failed deployment",
         ),
+        pytest.param(
+            [(drains, "NEEDED_ROOM_VERSION")],
+            "migrate-races",
+            (events.drain, events.close),
+            Promise.RUNS_ON,
+            BEFORE_COMMIT,
+            id="a drain stops a holder whose room has just gone",
+        ),
     ],
 )
 def test_the_search_finds_a_fault_whose_mend_is_switched_off(

@@ -9,7 +9,12 @@ from enum import StrEnum
 from itertools import pairwise
 
 from nodestate.model.allocation import StopReason
-from nodestate.model.command import CompleteDrains, EvaluateJob, MarkAllocations
+from nodestate.model.command import (
+    ApplyPlan,
+    CompleteDrains,
+    EvaluateJob,
+    MarkAllocations,
+)
 from nodestate.model.event import (
     AllocationChanged,
     AllocationReported,
@@ -74,6 +79,8 @@ class Referee:
     """The canaries that ran on a node that the servers heard, when the world last came to rest."""
     sent_away: frozenset[str] = frozenset()
     """The allocations that an `alloc stop` or an operator's drain has told to leave."""
+    paced: frozenset[str] = frozenset()
+    """The allocations whose last mark is a drain's, from before its deadline."""
     heard_dead: frozenset[str] = frozenset()
     """The allocations that were reported as running, with a task that had ended."""
 
@@ -91,13 +98,18 @@ class Referee:
                 one.id
                 for one in world.state.allocations.values()
                 if one.is_migrating
-                and not one.is_terminal
+                and not (one.is_terminal or one.needs_room)
                 and world.is_drained_by_operator(home(one))
             }
-        if isinstance(command, MarkAllocations) and command.is_drain:
-            for event in events:
-                if isinstance(event, AllocationChanged):
-                    self._check_drained(world, event.allocation)
+        changed = [x.allocation for x in events if isinstance(x, AllocationChanged)]
+        if isinstance(command, MarkAllocations):
+            ids = {one.id for one in changed}
+            self.paced = self.paced | ids if command.is_paced else self.paced - ids
+            for one in changed if command.is_drain else ():
+                self._check_drained(world, one)
+        if isinstance(command, ApplyPlan):
+            for one in changed:
+                self._check_runs_on(world, one)
         if isinstance(command, CompleteDrains):
             for node in (x.node for x in events if isinstance(x, NodeDrainUpdated)):
                 number = int(node.name.removeprefix("node-"))
@@ -120,6 +132,16 @@ class Referee:
         is_running = world.tasks.get(one.id) is Task.RUNS
         if is_running and one in needed and not _has_receiver(world, number):
             raise BrokenPromiseError(Promise.RUNS_ON, f"{label(one)} is stopped")
+
+    def _check_runs_on(self, world, one):
+        """Check that a plan stops a holder that a drain has marked only to place its successor."""
+        is_homeless = one.was_stopped_for(StopReason.MIGRATING) and one.is_unreplaced
+        if not (world.scene.migrates and is_homeless and one.id in self.paced):
+            return
+        self.paced -= {one.id}
+        is_running = world.tasks.get(one.id) is Task.RUNS and _is_held_back(world, one)
+        if is_running and one in self.needed_disks(world, home(one)):
+            raise BrokenPromiseError(Promise.RUNS_ON, f"{label(one)} finds no room")
 
     def see_shutdown(self, world, number):
         """Check that a machine which goes for good has handed over what another can take.

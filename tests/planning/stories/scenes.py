@@ -172,6 +172,16 @@ _DEEPER = (
         **GROUPS["migrate"],
     ),
     Scene(
+        "migrate-races",
+        (drain, force_drain, cancel_drain, close, scale, alloc_stop, purge, timer),
+        depth=2,
+        depth_max=3,
+        rooms=(1, 1),
+        count=1,
+        has_races=True,
+        **GROUPS["migrate"],
+    ),
+    Scene(
         "migrate-apart",
         (drain, close, reopen, fail, timer),
         depth=3,
