@@ -13,6 +13,7 @@ block become unknown too.
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import AppliedEntry, derived_id, make_evaluation
@@ -193,13 +194,14 @@ def decide_silence(
     The events mark live allocations as unknown. An allocation becomes unknown without a timeout if
     a doubt covers it (`is_doubted`), or if its group has `replace` off. Any other allocation
     becomes unknown only if it is running and its group has `lost_after`; it gets an evaluation for
-    that timeout. A migrating allocation becomes unknown only if a doubt covers it. The status is
-    `disconnected` if any allocation on the node is then unknown, else `down`.
+    that timeout. A migrating allocation becomes unknown only if a doubt covers it. But one that
+    `needs_room` was not sent away yet: it becomes unknown like any other, and loses its mark. The
+    status is `disconnected` if any allocation on the node is then unknown, else `down`.
     """
     status = NodeStatus.DOWN
     events: list[Event] = []
     timeouts: dict[str, EvaluationCreated] = {}
-    for allocation in state.allocations_on(key):
+    for allocation in map(_without_mark_for_room, state.allocations_on(key)):
         job = state.job_of(allocation)
         is_covered = is_doubted and is_left_to_doubt(allocation, job)
         if allocation.is_terminal or (allocation.is_migrating and not is_covered):
@@ -228,6 +230,13 @@ def decide_silence(
         )
         events.append(AllocationUpdated(with_state(unknown, entry.at_ns)))
     return status, [*events, *timeouts.values()]
+
+
+def _without_mark_for_room(one: Allocation) -> Allocation:
+    if not one.needs_room:
+        return one
+    transition = replace(one.desired_transition, migrate=None, needs_room=UNSET)
+    return replace(one, desired_transition=transition)
 
 
 def _timeout(

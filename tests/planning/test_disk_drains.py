@@ -35,7 +35,7 @@ from nodestate.planning.receivers import Receivers
 from tests.build import NOMADS_AGENT, OWN_AGENT, new_state, node_resources
 from tests.fsm.ruling import plan_rule, put_rule, report
 from tests.planning.clusters import roomy
-from tests.planning.doubting import Doubting, job
+from tests.planning.doubting import IN_PLACE, PATIENT, Doubting, job
 from tests.planning.rolling import home, with_group
 from tests.planning.works import SECOND_NS
 from tests.steps import finish
@@ -254,9 +254,9 @@ def test_a_drain_stops_no_holder_for_room_that_other_drained_work_takes(rival):
     assert sorted(home(one) for one in everything if not one.is_terminal) == [0, 1]
 
 
-def overtaken(lose_room):
+def overtaken(lose_room, **fields):
     """Return a cluster whose receiver is lost between the drain's mark and the scheduler's plan."""
-    cluster = Copying(machine(1, cpu=500), wanted=needing(500, **MIGRATE))
+    cluster = Copying(machine(1, cpu=500), wanted=needing(500, **MIGRATE, **fields))
     assert cluster.drain(0, HOUR_S).move()
     assert cluster.old.is_migrating
     lose_room(cluster)
@@ -304,6 +304,17 @@ def test_a_marked_holder_without_room_stays_if_its_drain_is_cancelled():
     cluster = overtaken(take_room).stop_drain(0).add(machine(2)).rest()
 
     assert (cluster.live(), cluster.old.is_migrating) == ([cluster.old], False)
+
+
+@pytest.mark.parametrize(
+    ("silence", "fields"),
+    [(Doubting.lose, IN_PLACE), (Doubting.lose, PATIENT), (Doubting.cut, {})],
+    ids=["replace off", "lost_after", "doubt"],
+)
+def test_a_marked_holder_without_room_outlasts_a_disconnect(silence, fields):
+    cluster = silence(overtaken(take_room, **fields), 0).add(machine(2)).rest()
+    assert (cluster.old.desired_status, cluster.old.client_status) == ("run", "unknown")
+    assert not cluster.old.is_migrating
 
 
 def needing(cpu, **fields):
