@@ -257,10 +257,12 @@ class InstanceJudge:
         count = job.task_groups[0].count
         if one.was_stopped_for(StopReason.NOT_NEEDED) and count < life.group.count:
             # A scale-down may keep an instance with a higher index in place of this instance.
+            # Only a failed instance loses to one that awaits room.
+            has_failed = one.client_status == FAILED
             kept = {
                 x.name
                 for x in self._state.allocations_of(one.job_key)
-                if not x.is_terminal or _awaits_room(x)
+                if not x.is_terminal or (has_failed and _awaits_room(x))
             }
             if len(kept - {one.name}) >= count:
                 return False
