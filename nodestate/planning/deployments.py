@@ -22,7 +22,7 @@ from nodestate.model.node import NodeKey
 from nodestate.model.steps import Steps, mapped, ordered
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import UNGUARDED, Guard, of_job
-from nodestate.planning.moves import groups_without_room
+from nodestate.planning.headroom import groups_without_room
 from nodestate.planning.reconciled import BY_CREATION, in_order
 
 

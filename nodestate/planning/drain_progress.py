@@ -18,13 +18,8 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.planning.drains import GroupKey, MoveQueue, is_paced_work
-from nodestate.planning.moves import (
-    Lack,
-    Missing,
-    awaited_copies,
-    disk_lacks,
-    groups_without_room,
-)
+from nodestate.planning.headroom import groups_without_room
+from nodestate.planning.moves import Lack, Missing, awaited_copies, disk_lacks
 from nodestate.planning.receivers import NO_DISKS, NodeDisks
 from nodestate.planning.reconciled import in_order
 
@@ -182,7 +177,7 @@ class _DrainContext(NamedTuple):
         """Return a group's progress; `allocations` are those on the node."""
         job = self.state.job(job_key)
         group = None if job is None else job.group(group_name)
-        stay = [one.id for one in allocations if is_unmarked(one)]
+        stay = [one.id for one in allocations if self._waits(one)]
         next_ids, waits = self._next(job, group, allocations[0].job_type, stay)
         if stays(self.state, allocations[-1]):
             next_ids, waits = (), Waits.IGNORED
@@ -198,7 +193,7 @@ class _DrainContext(NamedTuple):
             moving_ids=tuple(
                 one.id
                 for one in allocations
-                if not one.is_client_terminal and not is_unmarked(one)
+                if not one.is_client_terminal and not self._waits(one)
             ),
             next_ids=next_ids,
             waiting_ids=waiting,
@@ -213,6 +208,9 @@ class _DrainContext(NamedTuple):
             finished_count=sum(one.is_client_terminal for one in allocations),
             outgoing=awaited_copies(self.state, job, group, allocations, self.now_ns),
         )
+
+    def _waits(self, one: Allocation) -> bool:
+        return is_unmarked(one) or (one.needs_room and one.id in self.held_ids)
 
     def _next(
         self,

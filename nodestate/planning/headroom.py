@@ -71,6 +71,23 @@ def _rivals(state: State) -> Steps[list[Evaluation]]:
     return found[:RIVALS_MAX]
 
 
+def groups_without_room(state: State, key: JobKey) -> set[str]:
+    """Return the groups of a job for which a blocked evaluation waits."""
+    names: set[str] = set()
+    for blocked in state.open_evaluations_of(key):
+        if not blocked.is_blocked:
+            continue
+        previous = state.evaluations.get(blocked.previous_eval, blocked)
+        failed = blocked.failed_tg_allocs or previous.failed_tg_allocs
+        if failed:
+            names.update(failed)
+        elif key in state.job_summaries:
+            # The evaluation that said why has been garbage collected.
+            groups = state.job_summaries[key].summary
+            names.update(name for name, numbers in groups.items() if numbers.queued)
+    return names
+
+
 def job_to_place(state: State, one: Allocation) -> Job | None:
     """Return the version of the job that the allocation's replacement would run.
 

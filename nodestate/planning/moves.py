@@ -34,6 +34,7 @@ from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.job import DEFAULT_UPDATE, Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NodeKey
 from nodestate.model.steps import Steps, filtered, mapped
+from nodestate.planning.headroom import groups_without_room
 from nodestate.planning.receivers import NodeDisks, Way
 from nodestate.planning.reconciled import BY_CREATION, in_order, supersedes
 
@@ -131,9 +132,7 @@ def disk_lacks(state: State, disks: NodeDisks, now_ns: int) -> tuple[Missing, ..
             missing = Missing(holder, Lack.GIVEN_UP, heir)
         elif way is Way.BLOCKED:
             missing = Missing(holder, Lack.RECEIVER)
-        elif way is Way.FULL or (
-            heir.needs_room and group.name in groups_without_room(state, job.key)
-        ):
+        elif way is Way.FULL:
             missing = Missing(holder, Lack.ROOM)
         elif disk.is_being_copied:
             missing = Missing(holder, Lack.START, heir)
@@ -248,20 +247,3 @@ class _Judge:
                 each.has_reported_health for each in state.allocations_on(one.node_key)
             )
         )
-
-
-def groups_without_room(state: State, key: JobKey) -> set[str]:
-    """Return the groups of a job for which a blocked evaluation waits."""
-    names: set[str] = set()
-    for blocked in state.open_evaluations_of(key):
-        if not blocked.is_blocked:
-            continue
-        previous = state.evaluations.get(blocked.previous_eval, blocked)
-        failed = blocked.failed_tg_allocs or previous.failed_tg_allocs
-        if failed:
-            names.update(failed)
-        elif key in state.job_summaries:
-            # The evaluation that said why has been garbage collected.
-            groups = state.job_summaries[key].summary
-            names.update(name for name, numbers in groups.items() if numbers.queued)
-    return names

@@ -25,6 +25,7 @@ from nodestate.planning.disks import Disk, copy_method, disks_left_on, disks_on
 from nodestate.planning.fleet import FleetCache, Survey, is_open, is_ready
 from nodestate.planning.headroom import (
     count_by_node,
+    groups_without_room,
     holders_without_room,
     job_to_place,
 )
@@ -61,7 +62,7 @@ class NodeDisks(NamedTuple):
     held_ids: frozenset[str] = frozenset()
     """The holders that a drain lets run until its deadline, because their disks cannot follow."""
     without_room: Mapping[str, AllocMetric] = frozendict()
-    """By id, why each of these holders finds no room, if that is all it lacks."""
+    """By id, why each unmarked one of these holders finds no room, if that is all it lacks."""
     overdue_ids: tuple[str, ...] = ()
     """The failed heirs that a drain has replaced at once."""
 
@@ -105,7 +106,7 @@ class Receivers:
         return NodeDisks(
             ways,
             held_ids=frozenset(one.id for one in held if not one.is_terminal),
-            without_room={id_: failures[id_] for id_ in full_ids},
+            without_room={id_: failures[id_] for id_ in full_ids if id_ in failures},
             overdue_ids=tuple(
                 disk.heir.id
                 for disk, way in ways
@@ -139,7 +140,13 @@ class Receivers:
         if not (method and (yield from self._has_other(disk, method, can_receive))):
             has_other = yield from self._has_other(disk, None, lambda _: True)
             return Way.BLOCKED if has_other else Way.NONE
-        if source.is_draining and not source.is_silent and is_unmarked(heir):
+        if not source.is_draining or source.is_silent:
+            return Way.OPEN
+        if heir.needs_room:
+            # The scheduler's own search has taken the place of the trial.
+            if heir.task_group in groups_without_room(self._state, heir.job_key):
+                return Way.FULL
+        elif is_unmarked(heir):
             if self._without_room is None:
                 self._without_room = yield from holders_without_room(
                     self._state, self._fleet

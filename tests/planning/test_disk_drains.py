@@ -28,6 +28,7 @@ from nodestate.planning.disks import disk_holders, disks_on
 from nodestate.planning.drain_progress import view_drain
 from nodestate.planning.fleet import FleetCache
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
+from nodestate.planning.guard import of_job
 from nodestate.planning.moves import disk_lacks
 from nodestate.planning.node_rules import step_command
 from nodestate.planning.preview import DrainSimulation, private_copy
@@ -37,6 +38,7 @@ from tests.fsm.ruling import plan_rule, put_rule, report
 from tests.planning.clusters import roomy
 from tests.planning.doubting import IN_PLACE, PATIENT, Doubting, job
 from tests.planning.rolling import home, with_group
+from tests.planning.test_drains import Skipping
 from tests.planning.works import SECOND_NS
 from tests.steps import finish
 
@@ -217,6 +219,15 @@ def test_a_holder_without_room_in_its_datacenter_holds_back_none_in_another():
     assert sorted(map(home, cluster.live())) == [0, 2]
 
 
+def test_a_failed_holder_frees_no_place_that_a_sibling_has_taken():
+    cluster = Copying(machine(1), wanted=by_datacenter(1))
+    cluster.set_eligibility(0, "ineligible").fail_after_start()
+    cluster.register(with_group(cluster.job, count=2)).rest()
+    assert [(home(one), one.index) for one in cluster.live()] == [(1, 1)]
+
+    assert cluster.lacks() == ["node"]
+
+
 def with_static_port():
     ports = [{"ReservedPorts": [{"Label": "db", "Value": 5432}]}]
     return Copying(machine(1), wanted=job(Count=2, Networks=ports, **MIGRATE)).start()
@@ -254,6 +265,18 @@ def test_a_drain_stops_no_holder_for_room_that_other_drained_work_takes(rival):
     assert sorted(home(one) for one in everything if not one.is_terminal) == [0, 1]
 
 
+@pytest.mark.parametrize("skipped", ["job", "rival"])
+def test_the_trial_for_room_leaves_out_a_job_that_is_set_aside(skipped):
+    cluster = Copying(machine(1, cpu=FULL), wanted=needing(500, **MIGRATE)).drain(0)
+    cluster.register(replace(needing(500), id="rival")).lead()
+    cluster.add(machine(2, cpu=500))
+    assert cluster.disks().held_ids
+
+    guard = Skipping(of_job(replace(cluster.job, id=skipped).key))
+
+    assert not cluster.disks(guard=guard).held_ids
+
+
 def overtaken(lose_room, **fields):
     """Return a cluster whose receiver is lost between the drain's mark and the scheduler's plan."""
     cluster = Copying(machine(1, cpu=500), wanted=needing(500, **MIGRATE, **fields))
@@ -275,7 +298,9 @@ def take_room(cluster):
 )
 def test_a_marked_holder_runs_on_if_its_room_is_gone_before_the_plan(lose_room, lack):
     cluster = overtaken(lose_room).after(HOUR_S - 1)
-    assert (cluster.old.desired_status, cluster.lacks()) == ("run", [lack])
+    assert (cluster.old.desired_status, cluster.says()) == ("run", ("receiver", [lack]))
+    assert cluster.disks().held_ids == {cluster.old_id}
+    assert not cluster.view().advancing
 
     assert cluster.add(machine(2)).rest().says() == ("disk", ["start"])
 
@@ -392,6 +417,17 @@ def test_batch_work_on_a_silent_node_runs_again_unless_its_task_had_succeeded(
     cluster.rest().add(machine(1)).rest().after(60).after(HOUR_S)
 
     assert len(cluster.state.allocations) == count
+
+
+def test_batch_work_that_has_succeeded_is_not_repeated_if_its_node_returns_too_late():
+    cluster = Copying(wanted=job("batch", MaxClientDisconnect=600 * SECOND_NS))
+    events = TaskEvent(type="Started"), TaskEvent(type="Terminated")
+    ended = {"app": replace(STARTED["app"], state="dead", events=events)}
+    cluster.report(cluster.old, client_status="running", task_states=ended)
+
+    cluster.lose(0).rest().set_status(0, NodeStatus.READY).after(600)
+
+    assert len(cluster.state.allocations) == 1
 
 
 @pytest.mark.parametrize("version", [DRAINED_FAILURES_VERSION - 1, LATEST_VERSION])

@@ -17,7 +17,8 @@ from nodestate.model.allocation import (
 from nodestate.model.clock_steps import ClockStep
 from nodestate.model.job import DEFAULT_UPDATE, JobType, MigrateStrategy
 from nodestate.model.settings import ClockSteps
-from nodestate.planning.moves import groups_without_room, missing_work
+from nodestate.planning.headroom import groups_without_room
+from nodestate.planning.moves import missing_work
 from tests import build
 from tests.build import SECOND_NS, allocation, evaluation, key, new_state, node
 from tests.planning.clusters import JOB, Cluster
