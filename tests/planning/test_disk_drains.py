@@ -22,6 +22,7 @@ from nodestate.model.versions import (
     AWAITED_DISKS_VERSION,
     DRAINED_FAILURES_VERSION,
     LATEST_VERSION,
+    NEEDED_ROOM_VERSION,
     SILENT_REPAIRS_VERSION,
 )
 from nodestate.planning.disks import disk_holders, disks_on
@@ -340,6 +341,38 @@ def test_a_marked_holder_without_room_outlasts_a_disconnect(silence, fields):
     cluster = silence(overtaken(take_room, **fields), 0).add(machine(2)).rest()
     assert (cluster.old.desired_status, cluster.old.client_status) == ("run", "unknown")
     assert not cluster.old.is_migrating
+
+
+def test_a_marked_holder_without_room_runs_on_while_its_node_shuts_down():
+    cluster = overtaken(take_room)
+
+    cluster.do(SetHold, key=cluster.key(0), owner=SHUTDOWN, wait_ns=0).rest()
+
+    assert cluster.old.desired_status == "run"
+
+
+@pytest.mark.parametrize("version", [NEEDED_ROOM_VERSION - 1, NEEDED_ROOM_VERSION])
+def test_a_holder_that_was_just_marked_is_moving_and_needs_room(version):
+    cluster = Copying(machine(1), version=version)
+
+    cluster.drain(0).move()
+
+    assert cluster.view().groups[0].moving_ids == (cluster.old_id,)
+    assert cluster.old.needs_room is (version == NEEDED_ROOM_VERSION)
+
+
+def test_a_holder_that_was_sent_away_is_moving_even_without_a_receiver():
+    cluster = Copying(machine(1)).drain(1).drain(0)
+
+    cluster.do(MarkAllocations, ids=(cluster.old_id,))
+
+    assert cluster.view().groups[0].moving_ids == (cluster.old_id,)
+
+
+def test_room_is_looked_for_only_on_behalf_of_a_draining_node_that_is_heard():
+    cluster = Copying(machine(1, cpu=FULL)).drain(0).cut(0).rest()
+
+    assert cluster.lacks() == ["stop"]
 
 
 def needing(cpu, **fields):
