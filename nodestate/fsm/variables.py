@@ -16,6 +16,7 @@ from nodestate.fsm.state import State
 from nodestate.model.command import (
     AcquireLock,
     DeleteVariable,
+    MarkOpenKeys,
     PutVariable,
     RekeyVariables,
     RemoveRootKey,
@@ -42,7 +43,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.model.variable import RootKey, Variable, VariableKey, VariableLock
-from nodestate.model.versions import ROTATIONS_VERSION
+from nodestate.model.versions import OPEN_KEYS_VERSION, ROTATIONS_VERSION
 
 KEY_IS_ACTIVE: Final = "active root key cannot be deleted - call rotate first"
 KEY_IN_USE: Final = "the root key is in use by {} of the variables: {}"
@@ -175,6 +176,8 @@ def decide_rotate_root_key(
     that still has variables is marked for rekeying.
     """
     active = newest_root_key(state)
+    if command.is_for_open_keys and not needs_rotation(state):
+        return []
     if is_retired(state, command.key_id):
         return _NOT_ACTIVE
     events: list[Event] = []
@@ -193,7 +196,34 @@ def decide_rotate_root_key(
             events.append(RootKeyUpdated(replace(changed, modify_index=index)))
     if known := state.root_keys.get(command.key_id):
         return [*events, RootKeyUpdated(replace(known, modify_index=index))]
-    return [*events, _root_key_added(state, command.key_id, command.at_ns, index)]
+    added = _root_key_added(state, command.key_id, command.at_ns, index).root_key
+    if command.is_for_open_keys or (active and active.is_open is False):
+        added = replace(added, is_open=False)
+    return [*events, RootKeyAdded(added)]
+
+
+@decides(MarkOpenKeys)
+def decide_mark_open_keys(
+    state: State, command: MarkOpenKeys, _index: int
+) -> list[Event]:
+    keys = filter(None, map(state.root_keys.get, sorted(set(command.key_ids))))
+    # `modify_index` stays, since the mark is in no answer.
+    return [RootKeyUpdated(replace(x, is_open=True)) for x in keys if not x.is_open]
+
+
+def open_keys_in_use(state: State) -> list[RootKey]:
+    """Return the keys that may have left the servers unsealed, and are active or have variables."""
+    active = newest_root_key(state)
+    return [
+        key
+        for key_id, key in sorted(state.root_keys.items())
+        if key.is_open and (key is active or state.variables_by_root_key.count(key_id))
+    ]
+
+
+def needs_rotation(state: State) -> bool:
+    """Say whether an open key stays in use unless there is a full rotation."""
+    return not all(one.is_rekeying for one in open_keys_in_use(state))
 
 
 @decides(RekeyVariables)
@@ -272,7 +302,8 @@ def keep_rotation(state: State, restored: State, at_ns: int, index: int) -> None
         elif not key.used_until_time:
             restored.put(State.root_keys, replace(key, used_until_time=at_ns))
     added = _root_key_added(restored, active.key_id, active.create_time, index)
-    restored.put(State.root_keys, added.root_key)
+    is_open = active.is_open if restored.version >= OPEN_KEYS_VERSION else None
+    restored.put(State.root_keys, replace(added.root_key, is_open=is_open))
 
 
 def may_write_with(state: State, key_ids: Collection[str]) -> bool:

@@ -48,6 +48,7 @@ from nodestate.model.versions import (
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
     ONE_TIME_TOKENS_VERSION,
+    OPEN_KEYS_VERSION,
     ROTATIONS_VERSION,
     SAFE_RESTORES_VERSION,
     SERVICES_VERSION,
@@ -1143,13 +1144,23 @@ class ExpireLocks(_Command, frozen=True, kw_only=True, tag="lock.expire"):
 class RotateRootKey(_Command, frozen=True, kw_only=True, tag="root_key.rotate"):
     """Make a new key the active one; a majority of the voters has it on disk already.
 
-    With `is_full` the leader then encrypts all variables again.
+    With `is_full` the leader then encrypts all variables again. With `is_for_open_keys`, nothing
+    happens unless an open key is still in use, so that several servers cause one rotation.
     """
 
     since: ClassVar[int] = ROTATIONS_VERSION
 
     key_id: str
     is_full: bool = False
+    is_for_open_keys: Annotated[bool, Since(OPEN_KEYS_VERSION)] = False
+
+
+class MarkOpenKeys(_Command, frozen=True, kw_only=True, tag="root_key.open"):
+    """Record that a server may hand these root keys out unsealed; unknown ids are skipped."""
+
+    since: ClassVar[int] = OPEN_KEYS_VERSION
+
+    key_ids: tuple[str, ...]
 
 
 class RemoveRootKey(_Command, frozen=True, kw_only=True, tag="root_key.remove"):
@@ -1336,5 +1347,6 @@ Command = (
     | RotateRootKey
     | RekeyVariables
     | RemoveRootKey
+    | MarkOpenKeys
     | DeleteEvaluations
 )

@@ -4,7 +4,12 @@ from typing import Annotated, Final, NewType
 
 from nodestate.model.node import Record
 from nodestate.model.secrets import SecretBytes
-from nodestate.model.versions import LOCKS_VERSION, ROTATIONS_VERSION, Since
+from nodestate.model.versions import (
+    LOCKS_VERSION,
+    OPEN_KEYS_VERSION,
+    ROTATIONS_VERSION,
+    Since,
+)
 
 PATH_CHARACTERS_MAX: Final = 128
 
@@ -73,3 +78,6 @@ class RootKey(Record, frozen=True, kw_only=True):
     """Its variables are to be encrypted again, with the active key."""
     used_until_time: Annotated[int, Since(ROTATIONS_VERSION)] = 0
     """The time since which the key is neither active nor needed by a variable; 0 if unknown."""
+    is_open: Annotated[bool | None, Since(OPEN_KEYS_VERSION)] = None
+    """True if a server may have handed the key out unsealed. False if the key has replaced such a
+    key, and has not been handed out since. Otherwise `None`."""

@@ -217,6 +217,8 @@ SILENT_REPAIRS_VERSION: Final = 15
 """The repair of a silent node may begin while the node's drain waits only for disks."""
 NEEDED_ROOM_VERSION: Final = 15
 """A drain's mark may say that the allocation stops only together with its replacement's placement."""
+OPEN_KEYS_VERSION: Final = 15
+"""A root key's record says whether servers may have handed the key out unsealed."""
 LATEST_VERSION: Final = 15
 """The newest version of the state that this code knows."""
 OLDEST_LIVE_VERSION: Final = 14

@@ -21,7 +21,7 @@ from nodestate.fsm.state import State
 from nodestate.model.text import NANOSECONDS
 from nodestate.ports import Metrics
 from nodestate.replication.replica import Replica
-from nodestate.replication.sealed_keys import save_with_keys
+from nodestate.replication.sealed_keys import save_with_keys, wait_for_rotation
 from nodestate.storage.backups import BackupDirectory, BackupFile
 from nodestate.storage.writer import WriterThread
 
@@ -172,8 +172,10 @@ class Backups:
         await replica.wait_until_linearizable(deadline_s=CATCH_UP_S_MAX)
         if replica.is_in_dispute():
             raise SnapshotError(IN_DISPUTE)
-        at_s = self._clock.now_ns() // NANOSECONDS
         public_keys = self._config.backup_public_keys
+        if public_keys:
+            await wait_for_rotation(replica)
+        at_s = self._clock.now_ns() // NANOSECONDS
         save = partial(replica.snapshots.save, deadline_s=STEP_S_MAX)
         saved, sealed_keys, _, missing = await save_with_keys(
             save, replica.state, replica.keyring, public_keys

@@ -3,14 +3,21 @@
 Scheduled backups and downloads both use this, so they agree on when a backup is whole.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NamedTuple
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from nodestate.formats.sealing import seal
 from nodestate.fsm.state import State
-from nodestate.interfaces import SavedSnapshot
+from nodestate.fsm.variables import open_keys_in_use
+from nodestate.interfaces import SavedSnapshot, StateView
 from nodestate.replication.keyring import Keyring
 from nodestate.storage.encryption import Cipher
+
+ROTATION_S_MAX: Final = 20.0
+"""How long a backup waits for a rotation. A variable that cannot be decrypted keeps its old key for
+ever, and must not prevent all backups."""
 
 
 class SnapshotWithKeys(NamedTuple):
@@ -21,6 +28,15 @@ class SnapshotWithKeys(NamedTuple):
     open_keys: bytes
     missing_key_ids: list[str]
     """The keys that variables need, and that the header lacks."""
+
+
+async def wait_for_rotation(view: StateView) -> None:
+    """Wait until no key that has left the servers unsealed would open a snapshot's variables."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(ROTATION_S_MAX):
+            while open_keys_in_use(view.state()):
+                next_index = view.applied_index() + 1
+                await view.wait_until_applied(next_index, deadline_s=ROTATION_S_MAX)
 
 
 async def save_with_keys(
@@ -42,7 +58,12 @@ async def save_with_keys(
         needed.update(filter(now.variables_by_root_key.count, now.root_keys))
         if public_keys or (needed and may_be_open()):
             await keyring.fetch(now.root_keys)
-            ciphers.update({one.key_id: one for one in keyring.ciphers()})
+            # A key that the state does not name yet cannot be marked as open.
+            ciphers.update(
+                (one.key_id, one)
+                for one in keyring.ciphers()
+                if public_keys or one.key_id in now.root_keys
+            )
 
     # Collect both before and after: keys may be added or removed while the snapshot is taken.
     await collect()

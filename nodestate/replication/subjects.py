@@ -290,6 +290,7 @@ _FURTHER: Final[dict[type, Callable[[Any], list[_Subject]]]] = {
     commands.RekeyVariables: lambda c: _names(*(one.key[1] for one in c.variables)),
     commands.RotateRootKey: lambda c: [(_Kind.ID, c.key_id)],
     commands.RemoveRootKey: lambda c: [(_Kind.ID, c.key_id)],
+    commands.MarkOpenKeys: lambda c: [(_Kind.ID, one) for one in c.key_ids],
     # The cluster
     commands.RaiseVersion: lambda c: _names(str(c.version)),
     commands.AskOfMember: lambda c: _names(c.server_id),

@@ -53,6 +53,7 @@ from nodestate.rpc.connection import MemoryBudget
 from nodestate.server.api import server as api_server
 from nodestate.server.api.call import HttpBackend
 from nodestate.server.api.server import HttpListener
+from nodestate.server.calls import open_keys
 from nodestate.server.calls.checkups import Checkups
 from nodestate.server.calls.sockets import most_with_clients
 from nodestate.server.leader.services import LeaderServices
@@ -339,6 +340,7 @@ class Server:
         self._spawner.spawn(leading, name="leader services")
         self._spawner.spawn(self._administration.run(), name="administration")
         self._spawner.spawn(self._backups.run(), name="backups")
+        self._spawner.spawn(open_keys.run(self._backend), name="open keys")
         self._spawner.spawn(self._freeze_what_was_loaded(), name="freeze")
         return await self._listener.start()
 

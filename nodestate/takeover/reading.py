@@ -133,7 +133,8 @@ def _read_own(
                 loader.feed(piece)
         progress(file.tell(), byte_count)
     meta, state = scanner.finish(), loader.finish()
-    keys |= ciphers_in(meta.open_keys or b"")
+    open_keys = ciphers_in(meta.open_keys or b"")
+    keys |= open_keys
     advice = f"give a server's file {KEYRING_FILE!r} with -keyring"
     if identity is not None:
         keys |= ciphers_in(unseal(meta.sealed_keys or b"", identity))
@@ -145,6 +146,8 @@ def _read_own(
         index,
         RaiseVersion(at_ns=now_ns, asked_by=SERVER, version=LATEST_VERSION),
     )
+    for key in filter(None, map(state.root_keys.get, open_keys)):
+        state.put(State.root_keys, replace(key, is_open=True))
     _begin_at(state, index, now_ns // 1000)
     disown_leases(state, index)
     void_one_time_tokens(state)  # they may have been used since

@@ -21,7 +21,7 @@ CHECKS: Final = frozenset({
     "certificate-names", "clock", "clock-step", "dead-nodes", "digests", "disk",
     "duplicate-agent",
     "fault", "history", "jobs-ignored", "jobs-short", "journal", "leader-service", "memory-limits",
-    "no-leader", "no-member", "no-spare", "no-vote", "open-access", "releases",
+    "no-leader", "no-member", "no-spare", "no-vote", "open-access", "open-root-key", "releases",
     "root-keys", "rule-budget", "rule-person", "rule-room", "rule-suspended",
     "scheduler-paused", "server-away", "server-behind", "set-aside", "token", "unchecked",
     "unhealthy-nodes",

@@ -196,6 +196,7 @@ COMMANDS = {
     "variable.put": c.PutVariable(at_ns=1, variable=Variable(path="p"), cas_index=0),
     "root_key.rotate": c.RotateRootKey(at_ns=1, key_id="k", is_full=True),
     "root_key.remove": c.RemoveRootKey(at_ns=1, key_id="k"),
+    "root_key.open": c.MarkOpenKeys(at_ns=1, key_ids=("k",)),
     "variable.rekey": c.RekeyVariables(
         at_ns=1, key_id="k", variables=(c.Rekeyed(("n", "p"), b"new", b"digest"),)
     ),

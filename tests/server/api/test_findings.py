@@ -37,6 +37,7 @@ def diagnosis(*changes, count=3, is_local=False, has_leader=True, faults=()):
         awaits_bootstrap=False,
         may_anybody_write=False,
         has_variables=True,
+        uses_open_key=False,
         is_permitted=True,
         is_local=is_local,
         faults=tuple(one.shown([x.name for x in servers], 0) for one in faults),

@@ -36,7 +36,11 @@ from nodestate.model.command import (
 from nodestate.model.outcome import Refused
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
 from nodestate.planning.restores import disks_left_behind, repeated_batch_jobs
-from nodestate.replication.sealed_keys import SnapshotWithKeys, save_with_keys
+from nodestate.replication.sealed_keys import (
+    SnapshotWithKeys,
+    save_with_keys,
+    wait_for_rotation,
+)
 from nodestate.server.api import call as api_call, request
 from nodestate.server.api.call import HttpBackend, HttpCall, index_line
 from nodestate.server.api.replies import (
@@ -66,6 +70,7 @@ from nodestate.server.api.route import (
     integer,
     switch,
 )
+from nodestate.server.calls import open_keys
 from nodestate.server.calls.audit import Audit
 from nodestate.server.calls.authorization import make_current
 from nodestate.server.calls.permissions import MANAGEMENT, OPERATOR_SNAPSHOT_SAVE
@@ -91,6 +96,10 @@ NOT_WANTED: Final = (
 KEYS_OPEN: Final = (
     "the snapshot has the keys of its variables, unsealed: "
     "to seal them, give the servers backup_public_keys"
+)
+STILL_OPEN: Final = (
+    "the snapshot has root keys unsealed, and they are in use again: "
+    "run 'nodestate operator root keyring rotate -full'"
 )
 NOT_SAVED: Final = (
     "not saved, since the snapshot could not restore its variables: {}; or do without them by "
@@ -120,11 +129,9 @@ async def save_snapshot(call: HttpCall) -> Reply:
         call.query, "all_keys"
     )
     needs_keys = not (has_keyring or does_without or public_keys == ())
-
-    def needs_seal() -> bool:
-        return backend.has_acls or backend.has_key_file
-
     is_current = await _catch_up(call)
+    if is_current and open_keys.rotates_open_keys(backend):
+        await wait_for_rotation(backend.view)
     with backend.limit("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX):
         try:
             made = await save_with_keys(
@@ -132,12 +139,12 @@ async def save_snapshot(call: HttpCall) -> Reply:
                 backend.view.state,
                 backend.keyring,
                 public_keys,
-                may_be_open=lambda: needs_keys and not needs_seal(),
+                may_be_open=lambda: needs_keys and open_keys.may_hand_out(backend),
             )
             saved, missing = made.saved, made.missing_key_ids
             lost = f"{KEYS_MISSING}: {_some(missing)}"
             if missing and needs_keys:
-                is_lost = public_keys or not needs_seal()
+                is_lost = public_keys or open_keys.may_hand_out(backend)
                 cure = f"{lost}; bring them back" if is_lost else HOW_TO_SEAL
                 raise ProblemError(Problem(412, NOT_SAVED.format(cure)))
             pieces = partial(_pieces, backend, made)
@@ -145,6 +152,7 @@ async def save_snapshot(call: HttpCall) -> Reply:
         except SnapshotError as error:
             raise ProblemError(Problem(500, f"snapshot failed: {error}")) from error
     if made.open_keys:
+        await open_keys.note_open(backend, ciphers_in(made.open_keys))
         call.warn(KEYS_OPEN)
     elif missing and does_without and not has_keyring:
         call.warn(lost if public_keys else NOT_SEALED)
@@ -342,6 +350,10 @@ async def restore_snapshot(call: HttpCall) -> Reply:
             raise ProblemError(Problem(500, f"not restored: {error}")) from error
         finally:
             upload.close()
+    try:
+        await open_keys.note_open(backend, ciphers_in(uploaded.open_keys))
+    except NodestateError:
+        call.warn(STILL_OPEN)  # the restore itself is done
     if not call.is_replayed:
         for text in filter(None, (foreign.text, unreadable.text, forgotten.text)):
             call.warn(text)

@@ -137,6 +137,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     awaits_bootstrap: bool
     may_anybody_write: bool
     has_variables: bool
+    uses_open_key: bool
     is_permitted: bool
     is_local: bool = False
     """Whether this is a throwaway cluster that `nodestate up` runs."""
@@ -622,6 +623,15 @@ def _backups(facts: Facts) -> Iterator[Finding]:
             title="The backups lack the keys of the variables",
             advice="Keep a copy of the keyring, or put a public key into backup_public_keys:",
             command="age-keygen -o backup.key",
+        )
+    if facts.uses_open_key:
+        yield Finding(
+            check="open-root-key",
+            severity=NOTE,
+            title="An earlier snapshot may have a root key that is still in use, unsealed",
+            advice="That file would open the variables of later backups. Rotate the key, and"
+            " save the keyring again:",
+            command="nodestate operator root keyring rotate -full",
         )
 
 

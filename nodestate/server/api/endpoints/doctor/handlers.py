@@ -19,6 +19,7 @@ from nodestate.acl.policies import REGISTER_JOB
 from nodestate.clock import in_slices
 from nodestate.config.settings import is_loopback, split_address
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, PermissionDeniedError
+from nodestate.fsm.variables import needs_rotation
 from nodestate.interfaces import UNKNOWN_RELEASE, Member, MemberHealth
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.node_rules import pinned
@@ -37,6 +38,7 @@ from nodestate.server.api.request import check_region
 from nodestate.server.api.route import PRETTY, READS, REGION, Route, indexless_read
 from nodestate.server.calls.authorization import authorize
 from nodestate.server.calls.checkups import Checkup
+from nodestate.server.calls.open_keys import may_hand_out
 from nodestate.server.calls.permissions import (
     AGENT_READ,
     ANY_TOKEN,
@@ -172,6 +174,10 @@ def _facts(
         and not (state.acl_bootstrap or config.acl_bootstrap_sha256),
         may_anybody_write=is_exposed and _may_anybody_write(backend),
         has_variables=is_current and is_permitted and bool(state.root_keys),
+        uses_open_key=is_current
+        and is_permitted
+        and needs_rotation(state)
+        and not may_hand_out(backend),
         is_permitted=is_permitted,
         is_local=backend.is_local,
         faults=faults,

@@ -1,0 +1,186 @@
+"""Tests that a root key which may have left the servers unsealed opens no later backup."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.client import Client
+from nodestate.errors import NodestateError
+from nodestate.formats.sealing import new_key_pair
+from nodestate.fsm.variables import newest_root_key, open_keys_in_use
+from nodestate.model.command import RotateRootKey
+from nodestate.model.versions import OPEN_KEYS_VERSION
+from nodestate.replication.sealed_keys import ROTATION_S_MAX, wait_for_rotation
+from nodestate.server.calls import open_keys
+from nodestate.takeover.reading import read_snapshot
+from tests.replication.clusters import all_know_the_leader, until, with_cluster
+from tests.replication.test_root_keys import followers, key_ids, write
+from tests.server.in_process import serving
+
+PUBLIC, _ = new_key_pair()
+SEALED = {"backup_public_keys": (PUBLIC,)}
+ACLS = {"acl_enabled": True}
+NO_KEYS = {"backup_public_keys": ()}
+
+
+async def restart(cluster, *names, **settings):
+    """Restart these servers, or all, with other settings, and let the cluster come to rest."""
+    names = names or list(cluster.configs)
+    for name in names:
+        cluster.kill(name, has_power_loss=False)
+        cluster.configs[name] = replace(cluster.configs[name], **settings)
+    for name in names:
+        server = await cluster.start(name)
+        server.spawner.spawn(open_keys.run(server.services), name="open keys")
+    await until(lambda: all_know_the_leader(cluster))
+    await asyncio.sleep(5)
+
+
+async def with_variable(cluster, **settings):
+    await restart(cluster, **settings)
+    await write(cluster.leader())
+    await asyncio.sleep(5)
+
+
+def state(cluster):
+    return cluster.leader().replica.state()
+
+
+def rotations(cluster):
+    return len(state(cluster).root_keys) - 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", [SEALED, ACLS, SEALED | ACLS], ids=list)
+@with_cluster()
+async def test_a_cluster_that_closes_rotates_once_and_in_full(cluster, change):
+    await with_variable(cluster)
+    (old,) = state(cluster).root_keys.values()
+
+    await restart(cluster, **change)
+    await restart(cluster)
+
+    active = newest_root_key(state(cluster))
+    assert (rotations(cluster), active.is_open) == (1, False)
+    assert state(cluster).root_keys[old.key_id].is_rekeying
+    assert key_ids(cluster, "server1") == {old.key_id, active.key_id}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [({}, {}), (SEALED, ACLS), (ACLS, SEALED), ({}, NO_KEYS), ({}, NO_KEYS | ACLS)],
+    ids=str,
+)
+@with_cluster()
+async def test_no_other_cluster_rotates_by_itself(cluster, before, after):
+    await with_variable(cluster, **before)
+
+    await restart(cluster, **after)
+
+    assert rotations(cluster) == 0
+    assert bool(open_keys_in_use(state(cluster))) is not bool(before)
+
+
+@pytest.mark.slow
+@with_cluster()
+async def test_servers_with_and_without_a_public_key_do_not_take_turns(cluster):
+    await with_variable(cluster)
+    sealing, plain = followers(cluster)
+
+    await restart(cluster, sealing, **SEALED)
+    assert rotations(cluster) == 1
+
+    backend = cluster.servers[plain].services
+    cipher = await backend.keyring.cipher_for_rotation(3.0)
+    by_hand = RotateRootKey(at_ns=backend.clock.now_ns(), key_id=cipher.key_id)
+    await backend.proposer.propose(by_hand, deadline_s=3.0)
+    await restart(cluster)
+    assert rotations(cluster) == 2
+
+    await open_keys.note_open(cluster.servers[plain].services, [cipher.key_id])
+    await asyncio.sleep(5)
+    assert rotations(cluster) == 3
+
+
+@pytest.mark.slow
+@with_cluster(version=OPEN_KEYS_VERSION - 1)
+async def test_no_key_is_marked_while_a_server_may_be_of_the_last_release(cluster):
+    await with_variable(cluster)
+
+    assert newest_root_key(state(cluster)).is_open is None
+
+
+@pytest.mark.slow
+@with_cluster()
+async def test_a_backup_waits_only_a_while_for_a_variable_that_keeps_its_key(cluster):
+    await with_variable(cluster)
+    await restart(
+        cluster, **SEALED
+    )  # these servers have no service that encrypts again
+    began_s = cluster.loop.time()
+
+    await wait_for_rotation(cluster.leader().replica)
+
+    assert cluster.loop.time() - began_s == pytest.approx(ROTATION_S_MAX)
+
+
+async def save(client, path):
+    with path.open("wb") as file:
+        await client.operator.save_snapshot(file.write)
+
+
+@pytest.mark.slow
+async def test_an_early_snapshot_does_not_open_a_later_sealed_one(tmp_path):
+    early, sealed = tmp_path / "early.snap", tmp_path / "sealed.snap"
+    async with serving(tmp_path, {}) as config, Client(config.http) as client:
+        await client.variables.put("harmless", {"a": "b"})
+        await save(client, early)
+        await client.variables.put("db", {"password": "secret"})
+    async with serving(tmp_path, SEALED) as config, Client(config.http) as client:
+        await save(client, sealed)
+    async with serving(tmp_path / "thief", {}) as config, Client(config.http) as client:
+        for path in early, sealed:
+            await client.operator.restore_snapshot(
+                path, same_cluster=False, all_keys=False
+            )
+
+        with pytest.raises(NodestateError, match="no server within reach has"):
+            await client.variables.read("db")
+
+
+@pytest.mark.slow
+async def test_the_keys_of_an_unsealed_file_are_rotated_where_it_is_loaded(
+    tmp_path, monkeypatch
+):
+    path = tmp_path / "early.snap"
+    with monkeypatch.context() as patch:  # the file's own state has no mark
+        patch.setattr(open_keys, "OPEN_KEYS_VERSION", OPEN_KEYS_VERSION + 1)
+        async with serving(tmp_path, {}) as config, Client(config.http) as client:
+            await client.variables.put("db", {"password": "secret"})
+            await save(client, path)
+
+    assert open_keys_in_use(read_snapshot(path).state)
+    async with serving(tmp_path / "b", SEALED) as config, Client(config.http) as client:
+        await client.operator.restore_snapshot(path, same_cluster=False)
+        await save(client, tmp_path / "sealed.snap")  # waits for the rotation
+
+        assert len(await client.variables.root_keys()) == 2
+
+
+@pytest.mark.slow
+async def test_without_keys_in_backups_doctor_advises_the_rotation(tmp_path):
+    async def is_advised(client):
+        report = await client.status.doctor()
+        return "open-root-key" in {one.check for one in report.findings}
+
+    async with serving(tmp_path, {}) as config, Client(config.http) as client:
+        await client.variables.put("db", {"password": "secret"})
+        await save(client, tmp_path / "early.snap")
+        assert not await is_advised(client)
+    async with serving(tmp_path, NO_KEYS) as config, Client(config.http) as client:
+        await client.variables.read("db")
+        assert await is_advised(client)
+        await client.variables.rotate_root_key(full=True)
+        assert not await is_advised(client)
