@@ -29,7 +29,7 @@ from nodestate.model.decoding import dicts_in, list_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job, JobAction, JobType, Task, TaskGroup, TaskSecret
 from nodestate.model.start_first import META_KEY, why_stateful, wish_of
-from nodestate.model.text import NANOSECONDS, lacks_unit, parse_bool
+from nodestate.model.text import NANOSECONDS, format_duration, lacks_unit, parse_bool
 
 ACTION_CHARACTERS_MAX: Final = 128
 SUGGESTED_MAX: Final = 64
@@ -99,6 +99,11 @@ _DURATIONS: Final = {
 """Maps each block of a job, group or task to the names of its durations that are checked. The key
 `""` stands for the job, group or task itself. The durations of health checks are left out:
 `agent_support` has a minimum for them."""
+_DEADLINES: Final = frozenset({
+    "healthy_deadline", "progress_deadline", "max_run_duration",
+    "lost_after", "stop_on_client_after", "max_client_disconnect", "stop_after_client_disconnect",
+})  # fmt: skip
+"""The durations whose end stops work, or gives it up."""
 
 
 def mistake_faults(job: Job) -> Iterator[str]:
@@ -372,12 +377,12 @@ def _suggestion(word: str, names: Collection[str]) -> str:
 
 
 def _durations(owner: Job | TaskGroup | Task) -> Iterator[tuple[str, int | None]]:
-    """Yield each duration under a millisecond in a job, group or task, with its name in HCL."""
+    """Yield each duration that is too short in a job, group or task, with its name in HCL."""
     for block_name, names in _DURATIONS.items():
         block = getattr(owner, block_name, None) if block_name else owner
         for name in names.split() if block else ():
             ns = getattr(block, name, None)
-            if ns and lacks_unit(ns):
+            if ns and lacks_unit(ns, is_deadline=name in _DEADLINES):
                 start = block_name and f"{block_name.removesuffix('_policy')}."
                 yield start + name, ns
 
@@ -400,4 +405,9 @@ def _duration_faults(durations: Iterable[tuple[str, int | None]]) -> Iterator[st
             yield (
                 f"{name} is {ns}ns; a number without a unit means "
                 f'nanoseconds, and {ns} seconds are "{ns}s", or {ns * NANOSECONDS} in JSON'
+            )
+        elif ns and lacks_unit(ns, is_deadline=name.split(".")[-1] in _DEADLINES):
+            yield (
+                f"{name} is {format_duration(ns)}, and must be at least 1s; "
+                "a number without a unit means nanoseconds"
             )

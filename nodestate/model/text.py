@@ -41,6 +41,8 @@ IN_NANOSECONDS: Final = "; a duration is in nanoseconds, 1000000000 for a second
 DURATION_NS_MIN: Final = 1_000_000
 """The shortest plausible duration. Nobody means less than a millisecond, and the threshold catches
 numbers of seconds up to eleven days."""
+DEADLINE_NS_MIN: Final = 1_000_000_000
+"""The shortest plausible deadline. The threshold catches numbers of milliseconds up to eleven days."""
 _DAYS_TO_EPOCH: Final = 719_468  # from 0000-03-01, where the calendar below starts
 _RFC3339: Final = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)[Tt](\d\d):(\d\d):(\d\d)(?:\.(\d{1,9})\d*)?"
@@ -194,12 +196,13 @@ CHARACTERS_MAX: Final = 64
 _PART: Final = re.compile(r"(\d+\.?\d*|\.\d+)([^\d.]*)", re.ASCII)
 
 
-def lacks_unit(ns: int) -> bool:
-    """Say whether a duration is so short that it was surely meant as seconds.
+def lacks_unit(ns: int, *, is_deadline: bool = False) -> bool:
+    """Say whether a duration is so short that it was surely meant in another unit.
 
-    One nanosecond passes: people write it for "at once" where zero means the default.
+    The end of a deadline stops work, or gives it up. One nanosecond passes: people write it for
+    "at once" where zero means the default.
     """
-    return 1 < ns < DURATION_NS_MIN
+    return 1 < ns < (DEADLINE_NS_MIN if is_deadline else DURATION_NS_MIN)
 
 
 def parse_duration_ns(text: str) -> int:

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from itertools import chain, zip_longest
 from typing import Any, Final
 
-from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from nodestate.fsm.jobs import is_same_spec, with_counts_of, with_released_pace
@@ -229,13 +228,19 @@ def as_stored(state: State, sent: Job) -> Job:
 
 
 def repeats_old_version(state: State, sent: Job) -> bool:
-    """Say whether a submitted job only repeats, starts or scales a version that is not `strict`.
+    """Say whether a submitted job `repeats_version`, and that version is not `strict`."""
+    known = state.job(sent.key)
+    return known is not None and not known.strict and repeats_version(state, sent)
 
-    That version must go on as before: a pipeline may send the same file every day, and `job start`
-    sends the stored job back.
+
+def repeats_version(state: State, sent: Job) -> bool:
+    """Say whether a submitted job only repeats, starts or scales the stored version.
+
+    That version must go on as before, even if it would be refused today: a pipeline may send the
+    same file every day, and `job start` sends the stored job back.
     """
     known = state.job(sent.key)
-    if known is None or known.strict or faults_of(sent):
+    if known is None or faults_of(sent):
         return False
     same = replace(
         with_counts_of(known, sent),
@@ -243,7 +248,7 @@ def repeats_old_version(state: State, sent: Job) -> bool:
         parent_id=known.parent_id,
         consul_token=known.consul_token,
         vault_token=known.vault_token,
-        strict=UNSET,
+        strict=known.strict,
     )
     return is_same_spec(known, as_stored(state, same))
 

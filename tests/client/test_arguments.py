@@ -94,15 +94,15 @@ async def test_waits_and_a_tokens_life_take_a_timedelta(scripted):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("deadline", [0, -1, 1, 10**6])
-async def test_a_drain_deadline_that_looks_like_seconds_is_refused(real, deadline):
-    in_seconds = DrainSpec(deadline=3600)
+@pytest.mark.parametrize("deadline", [0, -1, 1, 10**9])
+async def test_a_drain_deadline_in_another_unit_is_refused(real, deadline):
+    too_short = DrainSpec(deadline=10**9 - 1)
     with pytest.raises(ResponseError, match="in nanoseconds"):
-        await real.nodes.hold(NODE_ID, "me", drain=in_seconds)
+        await real.nodes.hold(NODE_ID, "me", drain=too_short)
     with pytest.raises(ResponseError, match="in nanoseconds"):
-        await real.nodes.drain(NODE_ID, in_seconds)
+        await real.nodes.drain(NODE_ID, too_short)
     with pytest.raises(ResponseError, match="in nanoseconds"):
-        await real.nodes.preview([NODE_ID], in_seconds)
+        await real.nodes.preview([NODE_ID], too_short)
 
     await real.nodes.hold(NODE_ID, "me", drain=DrainSpec(deadline=deadline))
 

@@ -99,6 +99,25 @@ def mistakes(sent):
         (job("migrate { min_healthy_time = 5 }"), "migrate.min_healthy_time is 5ns"),
         (job("restart { delay = 15 }"), "restart.delay is 15ns"),
         (job("max_client_disconnect = 3600"), "max_client_disconnect is 3600ns"),
+        (
+            job("max_client_disconnect = 3600000"),
+            "max_client_disconnect is 3.6ms, and must be at least 1s",
+        ),
+        (job("stop_after_client_disconnect = 3600000"), "must be at least 1s"),
+        (job("disconnect { lost_after = 3600000 }"), "disconnect.lost_after is 3.6ms"),
+        (job('disconnect { stop_on_client_after = "999ms" }'), "is 999ms"),
+        (
+            job('update {\nmin_healthy_time = "1ms"\nhealthy_deadline = 3600000\n}'),
+            "update.healthy_deadline is 3.6ms",
+        ),
+        (
+            job('migrate {\nmin_healthy_time = "1ms"\nhealthy_deadline = 3600000\n}'),
+            "migrate.healthy_deadline is 3.6ms",
+        ),
+        (
+            job("max_run_duration = 3600000", top='type = "batch"'),
+            "max_run_duration is 3.6ms",
+        ),
         (job("shutdown_delay = 5"), "shutdown_delay is 5ns"),
         (job(task=f"{RUNS}\nkill_timeout = 60"), 'Task "g.t": kill_timeout is 60ns'),
         (job(task=f"{RUNS}\nrestart {{ delay = 9 }}"), 'Task "g.t": restart.delay'),
@@ -141,6 +160,7 @@ def test_a_mistake_is_named_once_and_refused_if_the_work_would_run_wrongly(sent,
         running('class = "Main"', "java"),
         job('update { min_healthy_time = "1ms" }\nshutdown_delay = 0'),
         job('update { min_healthy_time = "1ns" }'),
+        job('max_client_disconnect = "1s"', task=f'{RUNS}\nkill_timeout = "1ms"'),
     ],
 )
 def test_a_correct_job_gets_no_warning(sent):

@@ -4,7 +4,9 @@ Before it calls these functions, the endpoint must check the caller's permission
 leader.
 """
 
+from nodestate.errors import RequestError
 from nodestate.model.command import EvaluateNode, PurgeNodes
+from nodestate.model.text import IN_NANOSECONDS, lacks_unit
 from nodestate.server.calls.agents import announce, eligibility_of
 from nodestate.server.calls.caller import Caller
 from nodestate.wire.nodes import NodeWritten
@@ -49,3 +51,12 @@ async def purge(
         index=accepted.index,
         node_modify_index=accepted.node_modify_index,
     )
+
+
+def check_deadline(deadline_ns: int) -> None:
+    """Raise `RequestError` if the deadline of a user's drain is surely in another unit."""
+    if lacks_unit(deadline_ns, is_deadline=True):
+        raise RequestError(
+            f"a Deadline of {deadline_ns} is under a second, and would stop all at once"
+            f"{IN_NANOSECONDS}"
+        )

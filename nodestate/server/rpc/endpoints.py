@@ -75,6 +75,7 @@ from nodestate.server.calls.cutting import (
     cut_to_fit,
     note_cut,
 )
+from nodestate.server.calls.nodes import check_deadline
 from nodestate.server.calls.options import ALL_NAMESPACES, PLAIN_READ, ReadOptions
 from nodestate.server.calls.permissions import (
     ANY_TOKEN,
@@ -333,6 +334,7 @@ async def update_drain(call: RpcCall) -> Message:
     if is_user := await call.is_from_user():
         await call.authorize_user(NODE_WRITE)
         accessor_id = f"token:{call.identity().token.accessor_id}"
+        check_deadline(wanted.deadline if wanted else 0)
     elif wanted is None:
         # An agent may not cancel a drain: an operator may have started it.
         raise PermissionDeniedError(NODE_WRITE.name)

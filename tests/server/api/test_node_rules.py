@@ -87,7 +87,7 @@ WRONG = [
     ({"For": "1m"}, "in nanoseconds"),
     ({"RecoverAfter": -SECOND_NS}, "RecoverAfter must"),
     ({"RecoverAfter": 1 << 62}, "RecoverAfter must"),
-    ({"Drain": {"Deadline": 3600}}, "Drain.Deadline must"),
+    ({"Drain": {"Deadline": 3_600_000}}, "Drain.Deadline must be 0, or from 1 s"),
     ({"Relapses": {"Count": 1}}, "Relapses.Count must"),
     ({"Relapses": {"Count": 101}}, "Relapses.Count must"),
     ({"Relapses": {"Within": 0}}, "Relapses.Within must"),

@@ -5,6 +5,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.jobspec.defaults import complete_job
+from nodestate.model import text
 from nodestate.model.command import RegisterJob
 from nodestate.model.job import Disconnect
 from nodestate.model.versions import STRICT_JOBS_VERSION, without_newer_fields
@@ -133,6 +134,30 @@ async def test_an_old_version_with_a_fault_can_be_started_but_not_changed(api):
 
     assert (changed.status, misspelt.status, started.status) == (400, 400, 200)
     assert (stored(api).stop, stored(api).strict) == (False, UNSET)
+
+
+async def test_a_version_with_a_deadline_that_is_refused_today_goes_on(
+    api, monkeypatch
+):
+    short = groups(MaxClientDisconnect=500_000_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(text, "DEADLINE_NS_MIN", 0)
+        await submit(api, TaskGroups=short)
+    name = stored(api).task_groups[0].name
+
+    await submit(api, TaskGroups=short)
+    assert stored(api).version == 0
+    await api.ask("DELETE", "/v1/job/web")
+    read = (await api.get("/v1/job/web")).json | {"Stop": False}
+    answers = [
+        await api.put("/v1/jobs", {"Job": read | {"Priority": 60}}),
+        await api.put("/v1/jobs", {"Job": read}),
+        await api.put("/v1/job/web/scale", {"Count": 2, "Target": {"Group": name}}),
+        await api.put("/v1/job/web/revert", {"JobID": "web", "JobVersion": 0}),
+    ]
+
+    assert [one.status for one in answers] == [400, 200, 200, 200]
+    assert (stored(api).stop, stored(api).strict) == (False, True)
 
 
 async def secret_configs(api):

@@ -10,7 +10,7 @@ from tests.fsm.acls import delete_tokens, uuid
 from tests.server.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
 from tests.server.api.guarding import IN_TEAM, KINDS, NODE_WRITER, OTHER_SECRET, guard
 
-ASKED = {"DrainStrategy": {"Deadline": 5}, "Eligibility": "ineligible"}
+ASKED = {"DrainStrategy": {"Deadline": 10**9}, "Eligibility": "ineligible"}
 OVER_HTTP = {
     "Node.List": ("GET", "/v1/nodes", None),
     "Node.GetNode": ("GET", f"/v1/node/{NODE_ID}", None),
@@ -96,6 +96,17 @@ async def test_a_user_ends_a_drain_and_closes_the_node(served):
     assert (await served.api.read())["SchedulingEligibility"] == "ineligible"
     with pytest.raises(RpcError, match="invalid scheduling eligibility"):
         await agent.call("Node.UpdateEligibility", AuthToken="", Eligibility="open")
+
+
+async def test_a_deadline_in_milliseconds_is_refused_unless_it_is_the_agents_own(
+    served,
+):
+    agent = await served.join()
+    strategy = {"Deadline": 3_600_000}
+
+    with pytest.raises(RpcError, match="under a second"):
+        await agent.call("Node.UpdateDrain", AuthToken="", DrainStrategy=strategy)
+    await agent.call("Node.UpdateDrain", DrainStrategy=strategy)
 
 
 async def test_nodes_are_listed_by_prefix_filter_and_page(served):

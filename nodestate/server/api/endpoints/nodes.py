@@ -22,7 +22,7 @@ from nodestate.model.decoding import misfit_text
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node, NodeKey
 from nodestate.model.node_id import node_key, node_key_prefix
 from nodestate.model.outcome import NODE_CHANGED, NODE_NOT_FOUND
-from nodestate.model.text import IN_NANOSECONDS, SHOWN_MAX, lacks_unit, quoted
+from nodestate.model.text import SHOWN_MAX, quoted
 from nodestate.server.api import request, views
 from nodestate.server.api.call import (
     HttpCall,
@@ -62,7 +62,7 @@ from nodestate.server.api.shapes import (
 )
 from nodestate.server.api.view import View
 from nodestate.server.calls.agents import FORCED_DEADLINE_NS
-from nodestate.server.calls.nodes import evaluate, purge
+from nodestate.server.calls.nodes import check_deadline, evaluate, purge
 from nodestate.server.calls.permissions import (
     NODE_READ,
     NODE_READ_OR_AGENT,
@@ -273,10 +273,7 @@ def strategy_of(spec: DrainSpec | None) -> DrainStrategy | None:
         raise RequestError(
             "StartFirst needs time: a negative Deadline stops all at once"
         )
-    if lacks_unit(spec.deadline):
-        raise RequestError(
-            f"a Deadline of {spec.deadline} would stop all at once{IN_NANOSECONDS}"
-        )
+    check_deadline(spec.deadline)
     return spec.strategy()
 
 

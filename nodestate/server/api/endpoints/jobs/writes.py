@@ -4,6 +4,7 @@ import re
 from functools import partial
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from nodestate.acl.job_paths import path_warning
@@ -31,9 +32,15 @@ from nodestate.fsm.jobs import (
 )
 from nodestate.fsm.namespaces import has_namespace, namespace_fault
 from nodestate.fsm.node_pools import place_in_pool
+from nodestate.fsm.state import State
 from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.rules import OversizedJobError, check_counts
-from nodestate.jobspec.submission import Submission, read_submission, warnings_text
+from nodestate.jobspec.submission import (
+    JobFaults,
+    Submission,
+    read_submission,
+    warnings_text,
+)
 from nodestate.model.command import (
     DeregisterJob,
     EvaluateJob,
@@ -51,7 +58,12 @@ from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.launches import NO_TIME_LEFT, next_launch
 from nodestate.planning.reconciled import Changes
 from nodestate.planning.roster import Roster
-from nodestate.planning.updates import as_stored, repeats_old_version, with_known_pace
+from nodestate.planning.updates import (
+    as_stored,
+    repeats_old_version,
+    repeats_version,
+    with_known_pace,
+)
 from nodestate.planning.views import JobViews
 from nodestate.server.api import job_sources, request
 from nodestate.server.api.call import (
@@ -195,9 +207,7 @@ async def submitted_job(
         raise RequestError(other_job)
     if job.region != call.backend.config.region:
         raise RequestError(NO_SUCH_REGION)
-    if reason := submission.faults(
-        call.backend.view.state().ordinary_nodes.values()
-    ).text:
+    if reason := _faults_of(call.backend.view.state(), submission).text:
         raise RequestError(reason)
     submission = await _with_launch_warning(call, submission)
     job = replace(job, consul_token="", vault_token="")
@@ -261,6 +271,15 @@ async def _job_in_namespace(
         job = replace(submission.job, namespace=job.namespace)
     of_paths = filter(None, [path_warning(state, job)])
     return submission._replace(job=job).with_warning(*call.warnings, *of_paths)
+
+
+def _faults_of(state: State, submission: Submission) -> JobFaults:
+    """Return why the job is refused. An earlier release may have accepted what it only repeats."""
+    nodes, job = state.ordinary_nodes.values(), submission.job
+    faults = submission.faults(nodes)
+    if faults.text and repeats_version(state, job):
+        return submission._replace(job=replace(job, strict=UNSET)).faults(nodes)
+    return faults
 
 
 async def key_of_write(call: HttpCall, named: str, capability: Capability) -> JobKey:
@@ -331,7 +350,7 @@ async def validate_job(call: HttpCall) -> Reply:
         call.permit_again()
     submission = await _job_in_namespace(call, sent.job, READ_JOB, needs_id=False)
     state = call.backend.view.state()
-    reasons, text = submission.faults(state.ordinary_nodes.values())
+    reasons, text = _faults_of(state, submission)
     may_create = not call.backend.config.namespaces_required
     fault = namespace_fault(state, submission.job, may_create=may_create)
     if isinstance(place_in_pool(state, submission.job), Refused):

@@ -78,7 +78,7 @@ def parse_rule(call: HttpCall) -> NodeRule:
     _check_duration("RecoverAfter", rule.recover_after)
     _check_duration("Relapses.Within", rule.relapses.within)
     if rule.drain.deadline != -1:  # as in a node's drain, -1 stops all work at once
-        _check_duration("Drain.Deadline", rule.drain.deadline)
+        _check_duration("Drain.Deadline", rule.drain.deadline, is_deadline=True)
     elif rule.drain.start_first:
         raise RequestError("Drain.StartFirst needs time: Deadline -1 stops all at once")
     if rule.relapses.count == 1 or not 0 <= rule.relapses.count <= RELAPSES_MAX:
@@ -114,14 +114,16 @@ def _check_length(name: str, text: str) -> None:
         raise RequestError(f"{name} has more than {TEXT_CHARACTERS_MAX} characters")
 
 
-def _check_duration(name: str, ns: int) -> None:
+def _check_duration(name: str, ns: int, *, is_deadline: bool = False) -> None:
     """Refuse a duration in nanoseconds that is out of range; 0 is allowed.
 
     A value below 1 ms was surely meant as seconds: `"For": 60` would close a node at once.
     """
-    if lacks_unit(ns) or not 0 <= ns <= DURATION_DAYS_MAX * 86_400 * NANOSECONDS:
+    ns_max = DURATION_DAYS_MAX * 86_400 * NANOSECONDS
+    if lacks_unit(ns, is_deadline=is_deadline) or not 0 <= ns <= ns_max:
+        least = "1 s" if is_deadline else "1 ms"
         raise RequestError(
-            f"{name} must be 0, or from 1 ms to {DURATION_DAYS_MAX} days{IN_NANOSECONDS}"
+            f"{name} must be 0, or from {least} to {DURATION_DAYS_MAX} days{IN_NANOSECONDS}"
         )
 
 
