@@ -31,6 +31,7 @@ from nodestate.config.settings import split_address
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.settings import SPREAD
+from nodestate.model.text import DEADLINE_NS_MIN
 from nodestate.testing.proxy import close_listener
 from nodestate.wire.nodes import DrainSpec
 
@@ -173,7 +174,10 @@ class RealJobs(Jobs):
             case ops.StopJob():
                 await jobs.stop(step.job, purge=step.is_purge)
             case ops.DrainNode(deadline_ms=deadline_ms, ignore_system_jobs=ignores):
-                spec = DrainSpec(deadline=deadline_ms * MS, ignore_system_jobs=ignores)
+                # The simulation proposes a shorter deadline, which the API would refuse.
+                least_ns = DEADLINE_NS_MIN if deadline_ms > 0 else -1
+                deadline_ns = max(deadline_ms * MS, least_ns)
+                spec = DrainSpec(deadline=deadline_ns, ignore_system_jobs=ignores)
                 await nodes.drain(node, spec)
             case ops.UndrainNode():
                 await nodes.drain(node, None, mark_eligible=step.mark_eligible)
