@@ -14,7 +14,7 @@ ZEROS = {"EvalCreateIndex": 0, "EvalIDs": None, "Index": 0, "NodeModifyIndex": 0
 
 
 @pytest.mark.parametrize(
-    "deadline", [10_000_000_000, 600_000_000_000, 0, -1, -5_000_000_000, 1, 1_000_000]
+    "deadline", [10_000_000_000, 600_000_000_000, 0, -1, -5_000_000_000, 1, 10**9]
 )
 def test_an_empty_node_drains_at_once_and_stays_ineligible(server, deadline):
     agent = registered(server)
