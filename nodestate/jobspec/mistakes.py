@@ -29,7 +29,7 @@ from nodestate.model.decoding import dicts_in, list_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job, JobAction, JobType, Task, TaskGroup, TaskSecret
 from nodestate.model.start_first import META_KEY, why_stateful, wish_of
-from nodestate.model.text import NANOSECONDS, format_duration, lacks_unit, parse_bool
+from nodestate.model.text import NANOSECONDS, lacks_unit, parse_bool
 
 ACTION_CHARACTERS_MAX: Final = 128
 SUGGESTED_MAX: Final = 64
@@ -408,6 +408,6 @@ def _duration_faults(durations: Iterable[tuple[str, int | None]]) -> Iterator[st
             )
         elif ns and lacks_unit(ns, is_deadline=name.split(".")[-1] in _DEADLINES):
             yield (
-                f"{name} is {format_duration(ns)}, and must be at least 1s; "
+                f"{name} is {ns / 1e6:g}ms, and must be at least 1s; "
                 "a number without a unit means nanoseconds"
             )
