@@ -37,6 +37,54 @@ async def test_a_file_is_merged_too_and_an_empty_value_is_kept(api, run):
     assert await items_of(api) == {"kept": "", "new": "3"}
 
 
+STORED = {"a": "hidden", "b": "hidden", "c": "hidden", "b,c": "hidden"}
+SOURCES = pytest.mark.parametrize("source", ["-merge a", "-force a -", "-merge a -"])
+
+
+async def unset_from(api, run, source, unset, more=""):
+    await api.put("/v1/var/a", {"Items": STORED})
+    typed = json.dumps({"Items": STORED})
+    return await run(f"var put -unset {unset} {source} {more}", typed=typed)
+
+
+@SOURCES
+@pytest.mark.parametrize(
+    ("unset", "more", "kept"),
+    [("a,b", "", {"c", "b,c"}), ("b,c", "b=1", {"a", "b", "c"})],
+)
+async def test_unset_takes_commas_unless_an_item_has_that_name(
+    api, run, source, unset, more, kept
+):
+    assert (await unset_from(api, run, source, unset, more)).code == 0
+    assert (await items_of(api)).keys() == kept
+
+
+@SOURCES
+@pytest.mark.parametrize(
+    ("unset", "more", "said"),
+    [
+        ("typo", "new=1", 'no item "typo"'),
+        ("a,typo", "", 'no item "typo"'),
+        (",", "", 'no item ","'),
+        ("a=hidden", "", 'no item "a=…"'),
+        ("a,b", "a=1", "-unset too"),
+    ],
+)
+async def test_an_unset_that_cannot_be_obeyed_writes_nothing(
+    api, run, source, unset, more, said
+):
+    ran = await unset_from(api, run, source, unset, more)
+
+    assert (ran.code != 0, await items_of(api)) == (True, STORED)
+    assert said in ran.err
+    assert "hidden" not in ran.err + ran.hint
+
+
+async def test_an_unset_creates_no_variable_at_a_mistyped_path(api, run):
+    assert (await run("var put -merge -unset old a new=1")).code == 1
+    assert (await api.get("/v1/var/a")).status == 404
+
+
 @pytest.mark.parametrize(("rival_count", "code"), [(2, 0), (3, 1)])
 async def test_a_merge_loses_nothing_that_another_writes_meanwhile(
     api, run, monkeypatch, rival_count, code

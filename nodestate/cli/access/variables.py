@@ -1,7 +1,9 @@
 """The `var` commands that read and write variables: put, get, list and purge."""
 
 import re
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Final
 
 from msgspec.structs import replace
@@ -72,8 +74,6 @@ def _items(session: Session, words: list[str]) -> dict[str, str]:
         key, is_pair, value = word.partition("=")
         if not key or not is_pair:
             raise session.refuse(f"Item {number} is not of the form <key>=<value>")
-        if key in session.args.unset:
-            raise session.refuse(f"{key} has a value, and -unset too")
         if not value:  # mostly because a shell's variable is not set
             raise CommandError(f"The value of {key} is empty", hint=_EMPTY_HINT)
         if value == STANDARD_INPUT or value.startswith("@"):
@@ -109,19 +109,48 @@ def _to_put(session: Session, words: list[str]) -> VariableShown:
     read = read_variable(session, words.pop(0).removeprefix("@"), getattr(args, "in"))
     if not (path or read.path):
         raise session.refuse("The file names no path: give one before the file")
-    items = {**(read.items or {}), **_items(session, words)}
     path, namespace = path or read.path, args.namespace or read.namespace
     is_copy = (path.strip("/"), namespace) != (read.path.strip("/"), read.namespace)
     return VariableShown(
         namespace=namespace,
         path=path,
         modify_index=0 if is_copy else read.modify_index,
-        items={k: v for k, v in items.items() if k not in args.unset},
+        items={**(read.items or {}), **_items(session, words)},
     )
 
 
+def _without_unset(
+    session: Session, words: Sequence[str], items: dict[str, str]
+) -> dict[str, str]:
+    """Return the items but those that `-unset` names; `words` are the arguments of `var put`.
+
+    A name of no item is an error, since a typo must not leave a leaked secret in place.
+    """
+    keys = []
+    for typed in session.args.unset:
+        parts = [*filter(None, typed.split(","))]
+        keys += parts if parts and typed not in items else [typed]
+    for key in keys:
+        if key not in items:
+            shown = re.sub("(?s)=.*", "=…", key)  # no error quotes a value
+            raise CommandError(
+                f'-unset: there is no item "{shown}", so nothing was written',
+                hint=f"the items are {_listed(items)}" if items else "check the path",
+            )
+        if any(word.startswith(f"{key}=") for word in words):
+            raise session.refuse(f"{key} has a value, and -unset too")
+    return {key: value for key, value in items.items() if key not in keys}
+
+
+def _listed(keys: Iterable[str]) -> str:
+    return ", ".join(f'"{key}"' for key in sorted(keys))
+
+
 async def _merge(
-    client: Client, sent: VariableShown, unset: list[str], lock_id: str
+    client: Client,
+    sent: VariableShown,
+    without_unset: Callable[[dict[str, str]], dict[str, str]],
+    lock_id: str,
 ) -> VariableShown:
     for _ in range(MERGES_MAX):
         items, cas = sent.items or {}, 0
@@ -133,7 +162,7 @@ async def _merge(
                 raise CommandError(
                     f"-merge could not read the variable: {error}"
                 ) from error
-        kept = {key: value for key, value in items.items() if key not in unset}
+        kept = without_unset(items)
         try:
             return await client.variables.put(sent.path, kept, cas=cas, lock_id=lock_id)
         except ResponseError as error:
@@ -175,7 +204,9 @@ def _write(session: Session, variable: VariableShown, form: str) -> None:
         *_CONDITION_FLAGS,
         switch("force", "replace the variable if it exists"),
         switch("merge", "keep its other items"),
-        repeated("unset", "an item to remove, with -merge or from a @file"),
+        repeated(
+            "unset", "items to remove, with commas between; needs -merge or a @file"
+        ),
         one_of("in", FORMATS, "the file's format; else its name or content tells"),
         one_of("out", _OUTPUTS, "write the stored variable, with its items"),
     ],
@@ -199,15 +230,16 @@ async def _put(
     is_forced = args.force or (lock_id and not cas and args.check_index is None)
     if sent.namespace:
         client.namespace = sent.namespace
-    items, dropped = sent.items or {}, ""
+    without_unset = partial(_without_unset, session, words)
+    items, dropped = {} if args.merge else without_unset(sent.items or {}), ""
     if not args.merge and (is_forced or not cas):
         with suppress(NodestateError):  # the variable may not exist, or not be readable
             stored = (await client.variables.read(sent.path)).items or {}
-            dropped = ", ".join(f'"{key}"' for key in sorted(stored.keys() - items))
+            dropped = _listed(stored.keys() - items)
     try:
         with error_prefix("Error writing variable"):
             if args.merge:
-                variable = await _merge(client, sent, args.unset, lock_id)
+                variable = await _merge(client, sent, without_unset, lock_id)
             else:
                 variable = await client.variables.put(
                     sent.path, items, cas=None if is_forced else cas, lock_id=lock_id
