@@ -53,7 +53,7 @@ another machine: in a list of VMs, `Host` is the hypervisor."""
 _AS_EXPORTED: Final = re.compile(rf"({TTL}|NodeClass|NodePool)\Z|(Meta|Attributes)\.")
 _SECRET: Final = re.compile(
     r"pass_?(w|phrase|code)|pwd|pswd|secret(?!ar)|token|credential|community"
-    r"|(api|access|auth|priv|private|ssh|licen[sc]e|product|recovery|shared|encryption)_?key"
+    r"|(api|access|account|auth|priv|private|ssh|licen[sc]e|product|recovery|shared|encryption)_?key"
     r"|((?<!by)pass|pw|(^|_)(psk|pin|key|creds?|t?otp|claves?|mdp))\d*($|_)"
     # Network gear: the password of privileged mode, and SNMP's strings.
     r"|^(meta_)?enable$|snmp\w{0,9}(r[ow]|read|write|string|auth|priv)$|^r[ow]_string"

@@ -32,6 +32,7 @@ from nodestate.inventory.headings import (
     positions,
 )
 from nodestate.inventory.machines import ADDRESS, NAME, Machine, MachineList, some_of
+from nodestate.inventory.secret_cells import holds_secret
 from nodestate.inventory.sheets import Row, check_size, without_empty
 from nodestate.model.text import quoted
 from nodestate.wire.external_nodes import is_address
@@ -51,11 +52,6 @@ _FOREIGN_HEADINGS: Final = (
     "serveur",
 )
 _COMMENT: Final = re.compile(r"#(?!\d+( |$))")
-_WITH_PASSWORD: Final = re.compile(
-    r"(?i)://[^\s/:@]*+:[^\s/@]++@"
-    r"|(pass(word|wd|phrase)|pwd|secret|token|(api|access|account)[_-]?key) *+= *+[^\s;&]"
-)
-"""Matches the password of a URL, or a secret in a query or a connection string."""
 _AMOUNT: Final = re.compile(r"\W*+(\d[\d\s.,']*+\D*)?")
 
 
@@ -375,7 +371,7 @@ class _Table:
                 self._warn(row, f"a word is no address, so {field} stays as it is")
             elif field == ADDRESS:
                 fields[field] = self._address_in(row, cell)
-            elif field not in {NAME, column.heading} and _WITH_PASSWORD.search(cell):
+            elif field not in {NAME, column.heading} and holds_secret(cell):
                 self._warn(
                     row,
                     f"a cell with a password is left out, and {field} stays as it is",

@@ -503,9 +503,32 @@ def test_a_url_with_a_password_is_left_out():
         ("Server=db;User Id=sa;Password=;", True),
         ("PasswordAuthentication=no key=value", True),
         ("password: see the vault", True),
+        ("ansible_ssh_pass=hunter2", False),
+        ("user=root pass=hunter2", False),
+        ("Password: hunter2", False),
+        ("user: root password: sunshine port: 22", False),
+        ("pw:hunter2 until May", False),
+        ("db.password: hunter2", False),
+        ("{'api-key':'hunter'}", False),
+        ("ACCOUNTKEY=hunter", False),
+        ("password=123", False),
+        ("password=no&knows", False),
+        ("Password: Sunshine for root", False),
+        ("password=sunshine on Mondays", False),
+        ("Kennwort : hunter2", False),
+        ("密码\N{FULLWIDTH COLON}hunter2", False),
+        ("https://maps/a?key=hunter2", False),
+        ("note: reboot at 10:30", True),
+        ("second pass: 10:30", True),
+        ("max_token=5", True),
+        ("The key: Ada has it", True),
+        ("Key=Name;Value=web", True),
+        ("https://secrets:8200/ui", True),
+        ("ghcr.io/shop/token-service:latest", True),
+        ("arn:aws:secretsmanager:eu-west-1:1:secret:db", True),
     ],
 )
-def test_a_connection_string_with_a_password_is_left_out(cell, is_kept):
+def test_a_cell_that_gives_a_secret_word_a_value_is_left_out(cell, is_kept):
     listed = read(f"Name,Database,Meta.wanted\na,{cell},{cell}")
 
     assert ("Meta.database" in listed.machines[0].fields) == is_kept
