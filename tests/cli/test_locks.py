@@ -82,6 +82,22 @@ async def test_var_lock_with_shell_false_runs_the_command_without_a_shell(
     assert (await var("lock", f"{LONG} -shell=false a", *words)).code == code
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_on_path", [False, True])
+async def test_var_lock_gives_a_script_without_a_first_line_to_sh(
+    run, api, tmp_path, is_on_path
+):
+    script = tmp_path / "job.sh"
+    script.write_text('test "$1" = "old logs" && exit 7\n')
+    script.chmod(0o700)
+    line = f"var lock -address http://127.0.0.1:{api.port} {LONG} a"
+    program = script.name if is_on_path else str(script)
+
+    ran = await run(line, program, "old logs", environment={"PATH": str(tmp_path)})
+
+    assert ran.code == 7
+
+
 async def test_a_lock_held_by_another_client_is_shown_and_blocks_lock_and_put(
     var, api, tmp_path
 ):

@@ -10,8 +10,10 @@ command ends in time even if `var lock` is killed or frozen.
 This file imports only the standard library.
 """
 
+import errno
 import os
 import select
+import shutil
 import signal
 import subprocess
 import sys
@@ -19,7 +21,7 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 CHECK_S_MAX: Final = 0.5
 """The longest wait between two readings of the clock. One long timeout would not do, since timeouts
@@ -124,6 +126,17 @@ def _guard(pipe: int, deadline_s: float, processes: CommandProcesses) -> None:
         processes.kill()
 
 
+def _become(words: list[str]) -> NoReturn:
+    """Run the command as C's `execvp` does: unlike Python's, it gives `sh` a script without `#!`."""
+    program = shutil.which(words[0]) or words[0]
+    try:
+        os.execvp(program, words)  # noqa: S606  running the caller's command is the purpose
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+    os.execv("/bin/sh", ["/bin/sh", program, *words[1:]])  # noqa: S606  see above
+
+
 def main() -> int:
     pipe, deadline_s, words = int(sys.argv[1]), float(sys.argv[2]), sys.argv[3:]
     # Python ignores these signals, and the command would inherit that.
@@ -145,7 +158,7 @@ def main() -> int:
     os.close(pipe)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     try:
-        os.execvp(words[0], words)  # noqa: S606  running the caller's command is the purpose
+        _become(words)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", error)
         sys.stderr.write(f'Error running "{words[0]}": {reason}\n')
