@@ -77,6 +77,9 @@ def _module_hidden(name: str) -> Iterator[None]:
 # Running a command
 
 EXIT_INTERRUPTED: Final = 130
+NEEDS_ZSTD: Final = (
+    "Error: this Python lacks the module compression.zstd: rebuild Python with libzstd"
+)
 LINES_BELOW_ERROR_MAX: Final = 20
 """The maximum length, in lines, of the list of commands that is printed below an error.
 
@@ -118,6 +121,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return execute(arguments, session)
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
+    except ImportError as error:
+        if error.name != "_zstd":
+            raise
+        session.console.error(NEEDS_ZSTD)
+        return EXIT_FAILED
     except (OSError, ExceptionGroup) as error:
         cause = _system_error(error)
         if cause is None:

@@ -431,6 +431,23 @@ def loaded_by(code):
 
 @pytest.mark.slow
 @pytest.mark.unforked
+@pytest.mark.parametrize("words", ["agent -dev -port 0", "node agent -help"])
+def test_a_python_without_zstd_gets_one_line_of_advice(words):
+    program = "import runpy, sys; sys.modules['_zstd'] = None; runpy.run_module('nodestate', run_name='__main__')"
+    ran = subprocess.run(
+        [sys.executable, "-c", program, *words.split()],
+        capture_output=True,
+        check=False,
+        timeout=60,
+        text=True,
+    )
+
+    (line,) = ran.stderr.splitlines()
+    assert (ran.returncode, "rebuild Python with libzstd" in line) == (1, True)
+
+
+@pytest.mark.slow
+@pytest.mark.unforked
 def test_the_version_command_does_not_import_the_http_client():
     loaded = loaded_by("from nodestate.cli.main import main\nmain(['version'])")
 
