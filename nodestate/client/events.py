@@ -10,7 +10,7 @@ from nodestate.client.connections import Stream
 from nodestate.client.decoding import decode_answer
 from nodestate.client.lookout import Lookout, ServerLeftError
 from nodestate.client.messages import Repeat, Reply, Request, differ, path_of
-from nodestate.client.reads import check_strings, nonempty_strings
+from nodestate.client.reads import check_position, check_strings, nonempty_strings
 from nodestate.client.transport import PAUSE_S_MIN, Part, Transport
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.wire.events import (
@@ -43,7 +43,7 @@ class Events(Part):
     def stream(
         self,
         *topics: str,
-        after: str = "",
+        after: str | None = None,
         index: int = 0,
         namespace: str = "",
         details: bool = False,
@@ -55,8 +55,7 @@ class Events(Part):
         and reason to each entry, and the previous state to node events.
         """
         check_strings("topics", topics)
-        if not isinstance(after, str):
-            raise TypeError(f"after={after!r}: expected the text of a `position`")
+        check_position(after)
         if after and index:
             raise ValueError("give `after` or `index`, not both")
         start = parse_position(after) if after else Position(index, "")

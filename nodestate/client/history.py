@@ -4,7 +4,14 @@ from typing import TypedDict, Unpack
 
 from nodestate.client.messages import path_of
 from nodestate.client.nodes import read_of_node
-from nodestate.client.reads import NOW, Query, Reading, check_strings, nonempty_strings
+from nodestate.client.reads import (
+    NOW,
+    Query,
+    Reading,
+    check_position,
+    check_strings,
+    nonempty_strings,
+)
 from nodestate.client.times import Time, time_text
 from nodestate.client.transport import Part
 from nodestate.wire.history import (
@@ -109,6 +116,7 @@ class History(Part):
     def _page(
         self, picked: dict[str, str], query: Query, options: HistoryOptions
     ) -> Reading[HistoryPage]:
+        check_position(options.get("after"))
         times = {
             "since": time_text(options.get("since", "")),
             "until": time_text(options.get("until", "")),

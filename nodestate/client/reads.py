@@ -27,6 +27,14 @@ def nonempty_strings(**values: object) -> dict[str, str]:
     }
 
 
+def check_position(after: str | None) -> None:
+    """Refuse an `after` that is no position. Taken for "from the start", it would hide a gap."""
+    if not isinstance(after, str | None):
+        raise TypeError(f"after={after!r}: expected the text of a `position`")
+    if after == "":
+        raise ValueError("`after` is empty: only a list's first page has a `position`")
+
+
 def check_strings(name: str, values: tuple[object, ...]) -> None:
     """Raise `TypeError` unless each argument of the parameter `*name` is a string."""
     for value in values:

@@ -240,3 +240,11 @@ async def test_a_position_of_nodestate_gives_a_gap_in_nomad(cluster, is_gap):
 async def test_a_read_from_a_server_that_names_no_cluster_has_a_position():
     async with serving(Server()) as client:
         assert await client.events.position() == "42@unnamed"
+
+
+async def test_the_empty_position_of_a_later_page_is_refused():
+    async with serving(Server()) as client:
+        with pytest.raises(ValueError, match="first page"):
+            client.events.stream("Node", after="")
+        with pytest.raises(ValueError, match="first page"):
+            client.history.list(after="")
