@@ -339,8 +339,8 @@ class Operator(Part):
 
 _GZIP: Final = b"\x1f\x8b"
 _LACKS_KEYS: Final = (
-    "the backup lacks keys that its variables need: give the servers backup_public_keys, pass "
-    "keyring, or do without by all_keys=False"
+    "the backup lacks keys that its variables need: bring the lost keys back, or do without by "
+    "all_keys=False"
 )
 _DAMAGED: Final = (
     "the server's snapshot is damaged: ask another server, or try again after any write"
