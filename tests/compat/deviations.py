@@ -442,7 +442,8 @@ EVALUATION_ZEROS = {
     **dict.fromkeys(("PreviousEval", "QuotaLimitReached", "StatusDescription"), ""),
     **dict.fromkeys(("JobModifyIndex", "NodeModifyIndex", "SnapshotIndex", "Wait"), 0),
     **dict.fromkeys(("AnnotatePlan", "EscapedComputedClass"), False),
-    **dict.fromkeys(("ClassEligibility", "FailedTGAllocs")),
+    "ClassEligibility": None,
+    "FailedTGAllocs": {},
     "QueuedAllocations": {},
     "WaitUntil": None,
 }

@@ -327,11 +327,12 @@ def shown_metric(metric: AllocMetric) -> AllocMetric:
 
 def shown_failures(
     by_group: Mapping[str, AllocMetric] | None,
-) -> dict[str, AllocMetric] | None:
-    """Return an evaluation's `FailedTGAllocs`: the metrics of failed placements, by group."""
-    if by_group is None:
-        return None
-    return {group: shown_metric(metric) for group, metric in by_group.items()}
+) -> dict[str, AllocMetric]:
+    """Return an evaluation's `FailedTGAllocs`: the metrics of failed placements, by group.
+
+    It is never `null`, on which nomad-tools fails, and never absent, which generated clients refuse.
+    """
+    return {group: shown_metric(metric) for group, metric in (by_group or {}).items()}
 
 
 def encode_allocation(allocation: Allocation, job: msgspec.Raw) -> bytes:

@@ -89,7 +89,7 @@ async def test_a_blocked_evaluation_has_no_queued_allocations(api):
     assert blocked.queued_allocations is None
 
 
-async def test_events_show_unset_maps_as_empty_and_failed_tg_allocs_as_null(external):
+async def test_events_show_unset_maps_as_empty(external):
     await submit(external)
     payloads = {}
 
@@ -100,4 +100,4 @@ async def test_events_show_unset_maps_as_empty_and_failed_tg_allocs_as_null(exte
 
     assert maps_of(payloads["Node"]) == EMPTY
     assert payloads["Evaluation"]["QueuedAllocations"] == {}
-    assert payloads["Evaluation"]["FailedTGAllocs"] is None
+    assert payloads["Evaluation"]["FailedTGAllocs"] == {}

@@ -286,7 +286,7 @@ def test_an_evaluation_has_every_key_and_no_other():
     shown = json.loads(encode_evaluation(Evaluation(id="e1", job_id="web")))
 
     assert sorted(shown) == EVALUATION_KEYS.split()
-    assert (shown["DeploymentID"], shown["FailedTGAllocs"]) == ("", None)
+    assert (shown["DeploymentID"], shown["FailedTGAllocs"]) == ("", {})
     assert (shown["Wait"], shown["WaitUntil"]) == (0, None)
 
 

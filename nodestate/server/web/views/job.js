@@ -278,7 +278,7 @@ function Evaluations({ job, record: current }) {
     {
       title: "Note",
       look: "prose dim",
-      cell: (one) => (one.FailedTGAllocs ? outcome(one) : one.StatusDescription),
+      cell: (one) => (outcome(one).length ? outcome(one) : one.StatusDescription),
     },
     {
       title: "ID",

@@ -556,7 +556,8 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
             }
         ),
         diff=diff,
-        failed_tg_allocs=shown_failures(found.failed or None),
+        # Unlike an evaluation, a plan has `null`, as in Nomad: tools take `{}` for a failure.
+        failed_tg_allocs=shown_failures(found.failed) or None,
         index=known_index,
         job_modify_index=known_index,
         next_periodic_launch=launch.at,
