@@ -70,17 +70,20 @@ OF_FILE_READS: Final = frozenset(
     {"path", "task", "type", "origin", "offset", "limit", "follow"}
 )
 """Go's package leaves these in the `QueryOptions` of a read of logs or files, which a program may
-use again. They are dropped only beside `origin`, which nobody types to narrow a list."""
+use again. They are dropped beside `origin`, which nobody types to narrow a request."""
+_OF_REUSED_OPTIONS: Final = OF_READS | {"path", "offset", "limit"}
+"""Go's `QueryOptions` after `List`, `Stat`, `Cat` or `ReadAt`, which leave no `origin`. They leave
+no `task` either, which would narrow a write to an allocation."""
 _OF_ALLOCATIONS: Final = frozenset({"resources", "task_states"})
 OF_ROUTE: Final[Mapping[str, frozenset[str]]] = {
     # Go's package sends these writes with the options of a read.
-    "allocation.stop": OF_READS | {"reschedule"},
-    "client.allocation_restart": OF_READS,
-    "client.allocation_signal": OF_READS,
-    "client.metadata_apply": OF_READS,
-    "node.purge": OF_READS,
-    "search": OF_READS,
-    "search.fuzzy": OF_READS,
+    "allocation.stop": _OF_REUSED_OPTIONS | {"reschedule"},
+    "client.allocation_restart": _OF_REUSED_OPTIONS,
+    "client.allocation_signal": _OF_REUSED_OPTIONS,
+    "client.metadata_apply": _OF_REUSED_OPTIONS,
+    "node.purge": _OF_REUSED_OPTIONS,
+    "search": _OF_REUSED_OPTIONS,
+    "search.fuzzy": _OF_REUSED_OPTIONS,
     # Only `/v1/allocations` obeys these flags, which choose no records.
     "deployment.allocations": _OF_ALLOCATIONS,
     "evaluation.allocations": _OF_ALLOCATIONS,

@@ -662,3 +662,49 @@ async def test_only_a_part_that_may_mean_something_else_is_a_reason_to_refuse(
     await api.ask("PUT", "/v1/nodes", {"Node": {"ID": NODE_ID, **EXTERNAL}}, headers)
 
     assert (await api.ask(method, path, body, headers)).status == status
+
+
+WRITES_WITH_QUERY_OPTIONS = [
+    ("PUT", f"/v1/allocation/{NODE_ID}/stop", None),
+    ("PUT", f"/v1/client/allocation/{NODE_ID}/restart", {}),
+    ("PUT", f"/v1/client/allocation/{NODE_ID}/signal", {"Signal": "SIGHUP"}),
+    ("PUT", "/v1/client/metadata", {"NodeID": NODE_ID, "Meta": {"a": "b"}}),
+    ("PUT", f"/v1/node/{NODE_ID}/purge", None),
+    ("PUT", "/v1/search", {"Prefix": "a", "Context": "jobs"}),
+    ("PUT", "/v1/search/fuzzy", {"Text": "ab", "Context": "jobs"}),
+    ("GET", f"/v1/client/allocation/{NODE_ID}/gc", None),
+    ("GET", "/v1/client/gc", None),
+]
+LEFT_BY_FILE_READS = [
+    "path=%2F",  # List, Stat and Cat
+    "limit=9&offset=0&path=a",  # ReadAt
+    "offset=0&origin=start&path=a",  # Stream
+    LOG_OPTIONS,
+]
+
+
+@pytest.mark.parametrize(("method", "path", "body"), WRITES_WITH_QUERY_OPTIONS)
+async def test_options_that_go_has_used_to_read_files_change_no_answer(
+    api, method, path, body
+):
+    plain = await api.ask(method, path, body)
+
+    for left in LEFT_BY_FILE_READS:
+        answer = await api.ask(method, f"{path}?{left}", body)
+        assert (answer.status, answer.text) == (plain.status, plain.text)
+
+
+@pytest.mark.parametrize(
+    ("path", "refused"),
+    [
+        (f"/v1/client/allocation/{NODE_ID}/restart?path=a&task=web", "task"),
+        (f"/v1/allocation/{NODE_ID}/stop?task=web", "task"),
+        ("/v1/nodes/give-up?limit=1&path=a", "limit"),
+    ],
+)
+async def test_a_parameter_of_file_reads_is_refused_where_it_may_narrow_a_write(
+    api, path, refused
+):
+    answer = await api.ask("PUT", path, {})
+
+    assert (answer.status, f'parameter "{refused}"' in answer.text) == (400, True)
