@@ -96,6 +96,20 @@ def test_the_projection_outlasts_kills_restores_and_a_new_cluster(tmp_path):
             projection.await_cluster()
 
 
+@pytest.mark.release
+def test_the_projection_goes_on_while_another_program_reads_it(tmp_path):
+    with running_cluster(1) as cluster:
+        projection = Projection(cluster, tmp_path)
+        cluster.add_node(Name="first")
+        with projection.running():
+            projection.await_cluster()
+            with closing(sqlite3.connect(tmp_path / "nodes.db")) as reader:
+                reader.execute("BEGIN")
+                reader.execute("SELECT * FROM nodes").fetchall()
+                cluster.add_node(Name="second")
+                projection.await_cluster()
+
+
 IN_TEST_DIR = "import os; os.chdir(os.environ['NODESTATE_TEST_DIR'])\n"
 CHECK = """
 import sqlite3
