@@ -71,7 +71,7 @@ def test_a_stored_position_resumes_in_its_cluster_and_gives_a_gap_in_another(
         cluster.add_node(Name="old0")
         position = {
             "read": lambda: cluster.client.nodes.list.answer().position,
-            "entry": lambda: first_after("").position,
+            "entry": lambda: first_after(None).position,
             "present": cluster.client.events.position,
         }[source]()
         cluster.add_node(Name="old1")
