@@ -24,12 +24,12 @@ from nodestate.model.allocation import (
     FAILED,
     LOST,
     RUNNING,
+    TASK_KILLED,
     UNKNOWN,
     Allocation,
     AllocState,
 )
 from nodestate.model.encoding import TIME_NS_MAX
-from nodestate.model.ends import TASK_KILLED
 from nodestate.model.evaluation import EVAL_CANCELED, Trigger
 from nodestate.model.event import (
     AllocationUpdated,

@@ -16,15 +16,13 @@ from nodestate.model.allocation import (
     COMPLETE,
     CUT_SHORT,
     FAILED,
+    TASK_KILLED,
     Allocation,
     ReportedAllocation,
     TaskState,
     has_timed_out,
-)
-from nodestate.model.ends import (
-    TASK_KILLED,
+    has_work_left,
     have_succeeded,
-    is_unfinished,
     needed_tasks,
 )
 from nodestate.model.job import TaskGroup
@@ -49,7 +47,7 @@ def failed_if_cut_short(
         return sent
     is_cut: Callable[[TaskState], bool]
     if state.version >= CUT_SHORT_VERSION and _is_still_wanted(state, stored):
-        is_cut = is_unfinished
+        is_cut = has_work_left
     elif (
         state.version >= UNDONE_STOPS_VERSION
         and stored.create_index < restore_index(state)
@@ -90,7 +88,7 @@ def has_done_its_work(view: WorkView, one: Allocation) -> bool:
         return False
     names = needed_tasks(_group_of(view, one))
     tasks = [(one.task_states or {}).get(name) for name in names]
-    return all(task and task.events and not is_unfinished(task) for task in tasks)
+    return all(task and task.events and not has_work_left(task) for task in tasks)
 
 
 def have_tasks_succeeded(view: WorkView, one: Allocation) -> bool:

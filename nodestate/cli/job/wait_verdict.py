@@ -17,10 +17,10 @@ from nodestate.model.allocation import (
     Health,
     StopReason,
     has_timed_out,
+    have_succeeded,
     present_health,
 )
 from nodestate.model.deployment import DEPLOYMENT_FAILED, ROLLING_BACK, Deployment
-from nodestate.model.ends import have_succeeded
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import Job, JobType, version_key
 from nodestate.model.order import CREATED
