@@ -80,6 +80,17 @@ async def test_an_unset_that_cannot_be_obeyed_writes_nothing(
     assert "hidden" not in ran.err + ran.hint
 
 
+async def test_a_mistyped_unset_lists_the_keys(api, run):
+    ran = await unset_from(api, run, "-merge a", "typo")
+
+    assert '"a", "b", "b,c", "c"' in ran.hint
+
+
+async def test_a_file_without_items_takes_them_from_the_arguments(api, run):
+    assert (await run("var put a - new=1", typed='{"Path": "a"}')).code == 0
+    assert await items_of(api) == {"new": "1"}
+
+
 async def test_an_unset_creates_no_variable_at_a_mistyped_path(api, run):
     assert (await run("var put -merge -unset old a new=1")).code == 1
     assert (await api.get("/v1/var/a")).status == 404
