@@ -405,7 +405,7 @@ def _choices(
     """Return the values from which each field of `At` is drawn, the simplest value first."""
     names = [f"server{number + 1}" for number in range(servers)]
     # Each field takes draws from the seed. So these are drawn only if one of the kinds reads them,
-    # or a seed would draw other schedules of the other kinds than in earlier releases.
+    # and a new kind of fault does not change what a seed draws for the others.
     optional: dict[str, Sequence[Any]] = {
         "other": ("", *names),
         "one_way": (False, True),

@@ -236,9 +236,8 @@ def _storm(session: Session) -> int:
         elif args.program:
             error.exit_code = EXIT_NOT_TESTED
         raise
-    except (
-        OSError
-    ) as error:  # as from a full disk; the usual 1 would seem the command's
+    except OSError as error:
+        # As from a full disk. The usual exit code 1 would seem to be the command's.
         code = EXIT_NOT_TESTED if args.program else EXIT_FAILED
         raise CommandError(f"Error: {error}", code) from error
 
