@@ -606,6 +606,9 @@ class ServerConfig(
         ),
     ] = 256 << 20
 
+    def has_acls(self, *, has_tokens: bool) -> bool:
+        return has_tokens if self.acl_enabled is None else self.acl_enabled
+
     @property
     def has_peer_tls(self) -> bool:
         """Say whether servers authenticate each other."""

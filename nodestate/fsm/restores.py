@@ -24,7 +24,7 @@ from nodestate.fsm.requests import expired_keys_index
 from nodestate.fsm.snapshot import StateLoader, version_of_head
 from nodestate.fsm.state import BOOTSTRAP_KEY, VARIABLES, State
 from nodestate.fsm.summaries import decide_children_recounted
-from nodestate.fsm.variables import keep_removals, keep_rotation
+from nodestate.fsm.variables import keep_open_keys, keep_removals, keep_rotation
 from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
@@ -234,8 +234,8 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     """Replace the state's tables with the restored ones, and carry over what must survive.
 
     These survive: the tables with `is_restored=False`, the keys' expiry mark, the ACL bootstrap,
-    the locks that are held, the rotations and removals of root keys, and the logged steps of the
-    time. But all one-time tokens are removed.
+    the locks that are held, the rotations, removals and marks of root keys, and the logged steps of
+    the time. But all one-time tokens are removed.
 
     Raises `SnapshotError` if the pieces are not a whole state, or its version is too new.
     """
@@ -271,6 +271,7 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     keep_removals(state, restored)
     if state.version >= SAFE_RESTORES_VERSION:
         keep_rotation(state, restored, command.at_ns, index)
+    keep_open_keys(state, restored, command.open_key_ids, index)
     if state.version >= CLOCK_STEPS_VERSION:
         saved, at_ns = restore.loader.saved_stamp, command.at_ns
         for moved in decide_restored_steps(state, restored, saved, at_ns, index):

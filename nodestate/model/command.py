@@ -588,6 +588,10 @@ class FinishRestore(_Command, frozen=True, kw_only=True, tag="restore.finish"):
         False
     )
     """Refuse if the state has anything that its users made."""
+    open_key_ids: Annotated[
+        tuple[str, ...], Since(OPEN_KEYS_VERSION, is_optional=True)
+    ] = ()
+    """The root keys that the snapshot's file has unsealed."""
 
 
 class AbandonRestore(_Command, frozen=True, kw_only=True, tag="restore.abandon"):
@@ -1152,7 +1156,9 @@ class RotateRootKey(_Command, frozen=True, kw_only=True, tag="root_key.rotate"):
 
     key_id: str
     is_full: bool = False
-    is_for_open_keys: Annotated[bool, Since(OPEN_KEYS_VERSION)] = False
+    is_for_open_keys: Annotated[bool, Since(OPEN_KEYS_VERSION, is_optional=True)] = (
+        False
+    )
 
 
 class MarkOpenKeys(_Command, frozen=True, kw_only=True, tag="root_key.open"):

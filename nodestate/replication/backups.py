@@ -172,10 +172,9 @@ class Backups:
         await replica.wait_until_linearizable(deadline_s=CATCH_UP_S_MAX)
         if replica.is_in_dispute():
             raise SnapshotError(IN_DISPUTE)
-        public_keys = self._config.backup_public_keys
-        if public_keys:
-            await wait_for_rotation(replica)
+        await wait_for_rotation(replica, self._config)
         at_s = self._clock.now_ns() // NANOSECONDS
+        public_keys = self._config.backup_public_keys
         save = partial(replica.snapshots.save, deadline_s=STEP_S_MAX)
         saved, sealed_keys, _, missing = await save_with_keys(
             save, replica.state, replica.keyring, public_keys

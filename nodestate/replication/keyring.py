@@ -193,7 +193,7 @@ class Keyring:
         give_up_at_s = self._clock.monotonic_s() + deadline_s
         # Reach a majority first, or each failed attempt would leave a new key in the file.
         await self._exchange_with_majority((), give_up_at_s)
-        cipher = self._create()
+        cipher = self.create()
         await self.store_on_majority([cipher], give_up_at_s - self._clock.monotonic_s())
         return cipher
 
@@ -271,10 +271,10 @@ class Keyring:
             return self._ciphers[min(unused)]  # the same on every server
         # Never fall back to an older key: that key may have been rotated because it leaked.
         if self._stand_in is None or self._stand_in.key_id not in unused:
-            self._stand_in = self._create()
+            self._stand_in = self.create()
         return self._stand_in
 
-    def _create(self) -> Cipher:
+    def create(self) -> Cipher:
         """Create a key in memory; the caller must store it before using it."""
         cipher = Cipher(secrets.token_bytes(KEY_BYTES))
         self._ciphers[cipher.key_id] = cipher

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from nodestate.config.settings import ServerConfig
 from nodestate.formats.sealing import seal
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import open_keys_in_use
@@ -30,8 +31,17 @@ class SnapshotWithKeys(NamedTuple):
     """The keys that variables need, and that the header lacks."""
 
 
-async def wait_for_rotation(view: StateView) -> None:
-    """Wait until no key that has left the servers unsealed would open a snapshot's variables."""
+def rotates_open_keys(config: ServerConfig, state: State) -> bool:
+    """Say whether this server rotates a key that has left the servers unsealed."""
+    if config.backup_public_keys is None:
+        return config.has_acls(has_tokens=state.has_tokens)
+    return bool(config.backup_public_keys)
+
+
+async def wait_for_rotation(view: StateView, config: ServerConfig) -> None:
+    """If this server rotates open keys, wait until none would open a snapshot's variables."""
+    if not rotates_open_keys(config, view.state()):
+        return
     with suppress(TimeoutError):
         async with asyncio.timeout(ROTATION_S_MAX):
             while open_keys_in_use(view.state()):

@@ -11,10 +11,12 @@ from nodestate.fsm.variables import (
     AMID_RESTORE,
     KEY_IS_ACTIVE,
     KEY_NOT_FOUND,
+    needs_rotation,
     newest_root_key,
 )
 from nodestate.model.command import (
     DeleteVariable,
+    MarkOpenKeys,
     Rekeyed,
     RekeyVariables,
     RemoveRootKey,
@@ -22,6 +24,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import CAS_CONFLICT, KEY_NOT_ACTIVE, RefusalCode, Refused
 from nodestate.model.variable import RootKey
+from nodestate.model.versions import OPEN_KEYS_VERSION
 from tests.fsm.entries import START_NS, Log
 from tests.fsm.pooling import put_variable, raise_version
 from tests.fsm.saving import restoring
@@ -212,3 +215,42 @@ def test_version_5_writes_under_any_key_and_changes_no_record_of_a_key():
     log.accept(DeleteVariable(at_ns=START_NS, key=KEY))
 
     assert log.state.root_keys == keys
+
+
+MARK = MarkOpenKeys(at_ns=START_NS, key_ids=("k",))
+
+
+def rotation_for_open_keys(key_id):
+    return RotateRootKey(
+        at_ns=START_NS, key_id=key_id, is_full=True, is_for_open_keys=True
+    )
+
+
+def test_two_servers_that_find_an_open_key_cause_one_rotation():
+    log = Log(put_variable("db"), MARK, rotation_for_open_keys("first"))
+
+    assert log.apply(rotation_for_open_keys("second")).events == ()
+
+
+@pytest.mark.parametrize("version", [OPEN_KEYS_VERSION - 1, OPEN_KEYS_VERSION])
+@pytest.mark.parametrize(
+    "before", [[], [put_variable("db")]], ids=["no key", "no mark"]
+)
+def test_a_key_stays_open_after_a_restore_of_an_earlier_snapshot(before, version):
+    restore = restoring(Log(*before, version=version).state)
+
+    log = Log(put_variable("db"), MARK, *restore, raise_version(), put_variable("db"))
+
+    assert needs_rotation(log.state)
+
+
+def test_a_restore_after_the_rotation_asks_for_no_second_one():
+    restore = restoring(Log(put_variable("db")).state)
+
+    log = Log(put_variable("db"), MARK, rotation_for_open_keys("new"), *restore)
+
+    assert not needs_rotation(log.state)
+    assert {x.key_id: x.is_open for x in log.state.root_keys.values()} == {
+        "k": True,
+        "new": False,
+    }

@@ -2,21 +2,31 @@
 
 import asyncio
 
+import aiohttp
 import pytest
 from msgspec.structs import replace
 
 from nodestate.client import Client
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, NoLeaderError
 from nodestate.formats.sealing import new_key_pair
 from nodestate.fsm.variables import newest_root_key, open_keys_in_use
 from nodestate.model.command import RotateRootKey
 from nodestate.model.versions import OPEN_KEYS_VERSION
+from nodestate.replication import sealed_keys
 from nodestate.replication.sealed_keys import ROTATION_S_MAX, wait_for_rotation
 from nodestate.server.calls import open_keys
+from nodestate.server.leader import housekeeping
 from nodestate.takeover.reading import read_snapshot
+from nodestate.wire.problems import NO_LEADER
 from tests.replication.clusters import all_know_the_leader, until, with_cluster
-from tests.replication.test_root_keys import followers, key_ids, write
+from tests.replication.test_root_keys import (
+    followers,
+    key_ids,
+    lose_and_block_keyring,
+    write,
+)
 from tests.server.in_process import serving
+from tests.waiting import soon
 
 PUBLIC, _ = new_key_pair()
 SEALED = {"backup_public_keys": (PUBLIC,)}
@@ -121,9 +131,80 @@ async def test_a_backup_waits_only_a_while_for_a_variable_that_keeps_its_key(clu
     )  # these servers have no service that encrypts again
     began_s = cluster.loop.time()
 
-    await wait_for_rotation(cluster.leader().replica)
+    await wait_for_rotation(cluster.leader().replica, cluster.configs["server1"])
 
     assert cluster.loop.time() - began_s == pytest.approx(ROTATION_S_MAX)
+
+
+@pytest.mark.slow
+@with_cluster()
+async def test_a_rotation_that_the_disks_refuse_is_retried_with_the_same_key(cluster):
+    await with_variable(cluster)
+    mends = [lose_and_block_keyring(cluster, name) for name in followers(cluster)]
+
+    await restart(cluster, cluster.leader().server_id, **SEALED)
+    await asyncio.sleep(30)
+    for mend in mends:
+        mend()
+    await asyncio.sleep(10)
+
+    assert rotations(cluster) == 1
+    assert key_ids(cluster, "server1") == state(cluster).root_keys.keys()
+
+
+@pytest.fixture
+def late_rotation(monkeypatch):
+    """Hold back every rotation until a backup waits for it."""
+    is_awaited, rotate = asyncio.Event(), open_keys._rotate
+
+    def in_use(state):
+        if keys := open_keys_in_use(state):
+            is_awaited.set()
+        return keys
+
+    async def rotate_late(*arguments):
+        await is_awaited.wait()
+        await rotate(*arguments)
+
+    monkeypatch.setattr(sealed_keys, "open_keys_in_use", in_use)
+    monkeypatch.setattr(open_keys, "_rotate", rotate_late)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("late_rotation")
+@pytest.mark.parametrize("change", [SEALED, ACLS], ids=list)
+async def test_the_first_scheduled_backup_waits_for_the_rotation(tmp_path, change):
+    early, folder = tmp_path / "early.snap", tmp_path / "backups"
+    async with serving(tmp_path, {}) as config, Client(config.http) as client:
+        await client.variables.put("db", {"password": "secret"})
+        await save(client, early)
+    async with serving(tmp_path, change | {"backup_dir": str(folder)}):
+        await soon(lambda: any(folder.glob("*.snap")))
+
+    assert not opens(early, min(folder.glob("*.snap")))
+
+
+@pytest.mark.slow
+async def test_a_key_that_cannot_be_marked_does_not_leave(tmp_path, monkeypatch):
+    async def propose(_backend, _command):
+        raise NoLeaderError(NO_LEADER)
+
+    monkeypatch.setattr(open_keys, "_propose", propose)
+    async with serving(tmp_path, {}) as config, Client(config.http) as client:
+        await client.variables.put("db", {"password": "secret"})
+        url = f"http://{config.http}/v1/operator/snapshot?stale"
+        async with aiohttp.request("GET", url) as reply:
+            assert reply.status == 503
+            assert "-public-key or -keyring" in await reply.text()
+        await client.operator.save_snapshot(lambda _: None, keyring=lambda _: None)
+
+
+def opens(early, later):
+    """Say whether a key of the snapshot `early` encrypts a variable of the snapshot `later`."""
+    first, second = (
+        read_snapshot(x, opens_variables=False).state for x in (early, later)
+    )
+    return any(one.key_id in first.root_keys for one in second.variables.values())
 
 
 async def save(client, path):
@@ -132,6 +213,7 @@ async def save(client, path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("late_rotation")
 async def test_an_early_snapshot_does_not_open_a_later_sealed_one(tmp_path):
     early, sealed = tmp_path / "early.snap", tmp_path / "sealed.snap"
     async with serving(tmp_path, {}) as config, Client(config.http) as client:
@@ -155,8 +237,8 @@ async def test_the_keys_of_an_unsealed_file_are_rotated_where_it_is_loaded(
     tmp_path, monkeypatch
 ):
     path = tmp_path / "early.snap"
-    with monkeypatch.context() as patch:  # the file's own state has no mark
-        patch.setattr(open_keys, "OPEN_KEYS_VERSION", OPEN_KEYS_VERSION + 1)
+    with monkeypatch.context() as patch:  # as the last release saves it, with no mark
+        patch.setattr(housekeeping, "LATEST_VERSION", OPEN_KEYS_VERSION - 1)
         async with serving(tmp_path, {}) as config, Client(config.http) as client:
             await client.variables.put("db", {"password": "secret"})
             await save(client, path)
@@ -166,7 +248,7 @@ async def test_the_keys_of_an_unsealed_file_are_rotated_where_it_is_loaded(
         await client.operator.restore_snapshot(path, same_cluster=False)
         await save(client, tmp_path / "sealed.snap")  # waits for the rotation
 
-        assert len(await client.variables.root_keys()) == 2
+    assert not opens(path, tmp_path / "sealed.snap")
 
 
 @pytest.mark.slow

@@ -225,9 +225,7 @@ class Backend:
         So a setting that is left out opens nothing. The answer can turn true at any entry, in a
         replay or a restore too: see `Caller.check_acls_still_off`.
         """
-        if self.config.acl_enabled is not None:
-            return self.config.acl_enabled
-        return self._present.state().has_tokens
+        return self.config.has_acls(has_tokens=self._present.state().has_tokens)
 
     def new_fleet(self) -> FleetCache:
         return FleetCache(

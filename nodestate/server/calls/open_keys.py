@@ -19,12 +19,14 @@ from nodestate.fsm.state import State
 from nodestate.fsm.variables import needs_rotation
 from nodestate.model.command import SERVER, Command, MarkOpenKeys, RotateRootKey
 from nodestate.model.versions import OPEN_KEYS_VERSION
+from nodestate.replication.sealed_keys import rotates_open_keys
 from nodestate.server.calls.caller import Backend
+from nodestate.storage.encryption import Cipher
 from nodestate.watches.watch import table_key
 
 RETRY_S: Final = 1.0
 FOLLOWER_WAIT_S: Final = 1.0
-"""How long a follower leaves the work to the leader. Each try of a rotation creates a key."""
+"""How long a follower leaves the work to the leader, since each server would create a key."""
 ROTATED: Final = "root key rotated, since a snapshot may have the old one unsealed: save the keyring again"
 
 _TABLES: Final = (State.root_keys, State.acl_tokens, State.settings)
@@ -36,16 +38,11 @@ def may_hand_out(backend: Backend) -> bool:
     return not (has_setting or backend.has_acls)
 
 
-def rotates_open_keys(backend: Backend) -> bool:
-    public_keys = backend.config.backup_public_keys
-    return bool(public_keys) or (backend.has_acls and public_keys is None)
-
-
 async def note_open(backend: Backend, key_ids: Iterable[str]) -> None:
-    """Mark keys that a file has unsealed, unless `run` will; raises as a proposal does."""
-    state, left_to_run = backend.view.state(), _unmarked_ids(backend)
+    """Mark keys that a file has unsealed; raises as a proposal does."""
+    state = backend.view.state()
     known = filter(None, map(state.root_keys.get, key_ids))
-    ids = [x.key_id for x in known if not (x.is_open or x.key_id in left_to_run)]
+    ids = [x.key_id for x in known if not x.is_open]
     if ids and state.version >= OPEN_KEYS_VERSION:
         await _propose(backend, _mark(backend, ids))
 
@@ -53,10 +50,13 @@ async def note_open(backend: Backend, key_ids: Iterable[str]) -> None:
 async def run(backend: Backend) -> None:
     """Loop for ever: mark the keys that this server may hand out, or rotate the open ones."""
     view, clock = backend.view, backend.clock
+    # Every try offers the same new key, or a failing disk would cause a key each second.
+    cipher = None
     with backend.watch.waiter(*(table_key(one.name) for one in _TABLES)) as waiter:
         while True:
             waiter.rearm()
             if not (_unmarked_ids(backend) or _must_rotate(backend)):
+                cipher = None
                 await waiter.wait_until_woken()
                 continue
             try:
@@ -67,7 +67,9 @@ async def run(backend: Backend) -> None:
                 if ids := _unmarked_ids(backend):
                     await _propose(backend, _mark(backend, ids))
                 elif _must_rotate(backend):
-                    await _rotate(backend)
+                    if cipher is None or cipher.key_id in view.state().root_keys:
+                        cipher = backend.keyring.create()
+                    await _rotate(backend, cipher)
             except NodestateError as error:
                 backend.logger.debug("open root keys not handled", error=str(error))
             await clock.sleep(RETRY_S)
@@ -81,7 +83,8 @@ def _unmarked_ids(backend: Backend) -> list[str]:
 
 
 def _must_rotate(backend: Backend) -> bool:
-    return rotates_open_keys(backend) and needs_rotation(backend.view.state())
+    state = backend.view.state()
+    return rotates_open_keys(backend.config, state) and needs_rotation(state)
 
 
 def _mark(backend: Backend, key_ids: list[str]) -> MarkOpenKeys:
@@ -89,9 +92,9 @@ def _mark(backend: Backend, key_ids: list[str]) -> MarkOpenKeys:
     return MarkOpenKeys(at_ns=at_ns, asked_by=SERVER, key_ids=tuple(key_ids))
 
 
-async def _rotate(backend: Backend) -> None:
+async def _rotate(backend: Backend, cipher: Cipher) -> None:
     keyring, deadline_s = backend.keyring, backend.config.propose_timeout_s
-    cipher = await keyring.cipher_for_rotation(deadline_s)
+    await keyring.store_on_majority([cipher], deadline_s)
     command = RotateRootKey(
         at_ns=backend.clock.now_ns(),
         asked_by=SERVER,

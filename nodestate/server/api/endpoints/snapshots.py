@@ -97,9 +97,9 @@ KEYS_OPEN: Final = (
     "the snapshot has the keys of its variables, unsealed: "
     "to seal them, give the servers backup_public_keys"
 )
-STILL_OPEN: Final = (
-    "the snapshot has root keys unsealed, and they are in use again: "
-    "run 'nodestate operator root keyring rotate -full'"
+NOT_MARKED: Final = (
+    "not saved, since the cluster cannot record that its keys leave unsealed ({}): "
+    "give 'snapshot save' -public-key or -keyring"
 )
 NOT_SAVED: Final = (
     "not saved, since the snapshot could not restore its variables: {}; or do without them by "
@@ -130,8 +130,8 @@ async def save_snapshot(call: HttpCall) -> Reply:
     )
     needs_keys = not (has_keyring or does_without or public_keys == ())
     is_current = await _catch_up(call)
-    if is_current and open_keys.rotates_open_keys(backend):
-        await wait_for_rotation(backend.view)
+    if is_current:
+        await wait_for_rotation(backend.view, backend.config)
     with backend.limit("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX):
         try:
             made = await save_with_keys(
@@ -152,7 +152,10 @@ async def save_snapshot(call: HttpCall) -> Reply:
         except SnapshotError as error:
             raise ProblemError(Problem(500, f"snapshot failed: {error}")) from error
     if made.open_keys:
-        await open_keys.note_open(backend, ciphers_in(made.open_keys))
+        try:
+            await open_keys.note_open(backend, ciphers_in(made.open_keys))
+        except NodestateError as error:
+            raise ProblemError(Problem(503, NOT_MARKED.format(error))) from error
         call.warn(KEYS_OPEN)
     elif missing and does_without and not has_keyring:
         call.warn(lost if public_keys else NOT_SEALED)
@@ -350,10 +353,6 @@ async def restore_snapshot(call: HttpCall) -> Reply:
             raise ProblemError(Problem(500, f"not restored: {error}")) from error
         finally:
             upload.close()
-    try:
-        await open_keys.note_open(backend, ciphers_in(uploaded.open_keys))
-    except NodestateError:
-        call.warn(STILL_OPEN)  # the restore itself is done
     if not call.is_replayed:
         for text in filter(None, (foreign.text, unreadable.text, forgotten.text)):
             call.warn(text)
@@ -579,6 +578,7 @@ async def _restore(
         restore_id=restore_id,
         at_ns=backend.clock.now_ns(),
         requires_empty=requires_empty,
+        open_key_ids=tuple(ciphers_in(uploaded.open_keys)),
     )
     try:
         accepted = await call.propose(finish)
