@@ -522,6 +522,10 @@ class HttpCall(Caller):
         self.restart_clock()
         return accepted
 
+    def use_key(self, key: str) -> None:
+        """Propose under this idempotency key, and not under the header's."""
+        self._key = api_request.checked_key(key)
+
     def drop_key(self) -> None:
         """Forget the idempotency key, so that a repeated request is carried out again."""
         self._key = ""

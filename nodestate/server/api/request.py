@@ -415,9 +415,15 @@ def read_key(headers: CIMultiDictProxy[str]) -> str:
     if IDEMPOTENCY_KEY not in headers:
         return ""
     values = headers.getall(IDEMPOTENCY_KEY)
-    if len(values) != 1 or not _KEY.fullmatch(values[0]):
+    if len(values) != 1:
         raise RequestError(INVALID_KEY)
-    return values[0]
+    return checked_key(values[0])
+
+
+def checked_key(key: str) -> str:
+    if not _KEY.fullmatch(key):
+        raise RequestError(INVALID_KEY)
+    return key
 
 
 def fingerprint(

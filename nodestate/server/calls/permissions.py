@@ -36,7 +36,9 @@ from nodestate.acl.policies import (
     SCALE_JOB,
     STABLE_JOB,
     SUBMIT_JOB,
+    VARIABLE_DESTROY,
     VARIABLE_LIST,
+    VARIABLE_WRITE,
     Capability,
     Policy,
     Rule,
@@ -202,12 +204,34 @@ def check_variable(key: VariableKey, capability: Capability) -> Callable[[Any], 
     return check
 
 
+_NAMESPACE_WRITES: Final = (
+    *PARTS_OF_SUBMIT_JOB,
+    ALLOC_LIFECYCLE,
+    DISPATCH_JOB,
+    SCALE_JOB,
+)
+
+
+def _may_write(permissions: Permissions, _: Query) -> bool:
+    return (
+        permissions.allows_node_write
+        or permissions.allows_operator_write
+        or any(map(permissions.allows_some_namespace, _NAMESPACE_WRITES))
+        or any(
+            map(permissions.allows_some_variable, (VARIABLE_WRITE, VARIABLE_DESTROY))
+        )
+        or any(map(permissions.allows_some_node_pool, (POOL_WRITE, POOL_DELETE)))
+    )
+
+
 OPEN: Final = Need("open", None)
 """No permission is needed, and the token is not checked."""
 NODE_SECRET: Final = Need("node secret", None)
 """For agents: the state machine checks the node's SecretID."""
 ANY_TOKEN: Final = Need("any token", lambda *_: True)
 """Any valid token, or none; the handler filters what it shows."""
+ANY_WRITE: Final = Need("any write permission", _may_write)
+"""For a request that only uses up an idempotency key: a reader must not push out others' keys."""
 MANAGEMENT: Final = Need(
     "management", lambda permissions, _: permissions.is_management, is_exclusive=True
 )

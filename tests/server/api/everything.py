@@ -337,6 +337,7 @@ def particular_requests(state, allocation):
         Asked("client.metadata_apply", body={"NodeID": NODE_ID, "Meta": {"a": "b"}}),
         Asked("nodes.give_up", body={"NodeIDs": [NODE_ID]}, without=("node_id",)),
         Asked("nodes.heartbeat", body={"Ready": ["nobody"], "Down": [NODE_ID]}),
+        Asked("idempotency_key.settle", body={"Key": "k"}),
         Asked("system.gc"),
         Asked("system.reconcile_summaries"),
         Asked("job.deregister", "web"),

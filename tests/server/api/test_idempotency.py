@@ -111,6 +111,7 @@ ELSEWHERE = {
     "acl.token_update",
     "client.metadata_apply",
     "history.erase",
+    "idempotency_key.settle",  # below
     "job.dispatch",
     "job.force_launch",
     "join_tokens.create",
@@ -325,6 +326,37 @@ async def test_a_refusal_is_replayed_too(api):
     assert again.text == first.text
     assert again.headers[REPLAYED] == "true"
     assert again.outcome == "none"
+
+
+def settle(api, key=KEY["Idempotency-Key"]):
+    return api.ask("PUT", "/v1/idempotency-key/settle", {"Key": key})
+
+
+async def test_settling_returns_the_index_of_a_write_that_was_applied(api):
+    await api.register()
+    applied = await api.ask("PUT", f"{NODE_PATH}/purge", None, KEY)
+
+    assert (await settle(api)).json == {"Index": applied.index} != {"Index": 0}
+
+
+async def test_settling_returns_0_for_a_write_that_was_refused(api):
+    await api.ask("PUT", f"/v1/node/{UNKNOWN_ID}/evaluate", None, KEY)
+
+    assert (await settle(api)).json == {"Index": 0}
+
+
+async def test_a_write_that_arrives_after_it_was_settled_is_not_applied(api):
+    await api.register()
+
+    assert [(await settle(api)).json for _ in range(2)] == [{"Index": 0}] * 2
+
+    late = await api.ask("PUT", f"{NODE_PATH}/purge", None, KEY)
+    assert told(late) == (422, KEY_REUSED)
+    assert (await api.get(NODE_PATH)).status == 200
+
+
+async def test_settling_needs_a_key(api):
+    assert told(await settle(api, "")) == (400, INVALID_KEY)
 
 
 async def test_a_node_secret_in_the_header_is_part_of_the_fingerprint(api):
