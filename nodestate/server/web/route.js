@@ -56,6 +56,12 @@ export function go(target, { replace = false } = {}) {
   readAddress();
 }
 
+/** Returns a `go` for after a write, which may take minutes: it does nothing if the user has left. */
+export function goFromHere() {
+  const { pathname } = location;
+  return (target) => location.pathname === pathname && go(target);
+}
+
 export function setParams(changes, options) {
   go(address([route.section, ...route.parts], { ...route.params, ...changes }), options);
 }

@@ -93,6 +93,11 @@ def assert_shown_well(page, text=MARKUP):
     assert_accessible(page)
 
 
+def miss_changes_of_variables(page):
+    """Keep an open variable from noticing a change, so that its form meets the conflict."""
+    page.route("**/v1/vars?*per_page=1", lambda route: route.fulfill(status=403))
+
+
 def sign_in(page, secret):
     page.get_by_label("Secret ID").fill(secret)
     page.keyboard.press("Enter")

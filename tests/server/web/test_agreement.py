@@ -13,6 +13,7 @@ from tests.server.web.driving import (
     details,
     headline,
     main,
+    miss_changes_of_variables,
     now_ms,
     sign_in,
     visit,
@@ -72,6 +73,7 @@ def test_a_variable_keeps_its_line_ends_and_what_is_typed(server, own_page):
     page, variables, questions = own_page, server.client.variables, []
     page.on("dialog", lambda one: (questions.append(one.message), one.dismiss()))
     variables.put("team/db", {"ini": "a\r\nb\nc\rd", "user": "old"})
+    miss_changes_of_variables(page)
     page.goto(f"{server.url}/ui/variables/path/team")
     click(page, "link", "db")
     click(page, "button", "Edit…")

@@ -38,6 +38,7 @@ from tests.server.web.driving import (
     job,
     lines,
     main,
+    miss_changes_of_variables,
     now_ms,
     rows,
     sign_in,
@@ -159,7 +160,9 @@ def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
     expect(main(page)).to_contain_text("2 allocations must leave.Other nodes have room")
     enter(page, "new rack")
     problem = main(page).get_by_role("alert")
-    expect(problem).to_contain_text(re.compile("worker-00001.*2 of 3 began to drain"))
+    expect(problem).to_contain_text(
+        re.compile(r"drain: worker-00000\S+, worker-00003\S+ worker-00001")
+    )
     click(page, "button", "Drain 3 nodes")
     expect(page.get_by_role("status")).to_have_text("3 nodes began to drain.")
     drained, left_alone = ("ineligible", True), ("eligible", False)
@@ -1038,6 +1041,10 @@ def test_the_allocation_view_shows_logs_and_files_and_sends_signals_via_the_agen
         agent.replies["FileSystem.List"] = {"Files": [{"Name": "a?#.txt", "Size": 9}]}
         click(page, "link", "Files")
         expect(rows(page)).to_contain_text(["9 B"])
+        # The open directory must not see the answer that is meant for the file.
+        page.route(
+            "**/fs/stat/*path=%2F", lambda route: route.fulfill(json={"IsDir": True})
+        )
         agent.replies["FileSystem.Stat"] = {"Info": {"Size": 9}}
         agent.streams["FileSystem.Stream"] = [{"Payload": MARKUP.encode()}, None]
         click(page, "link", "a?#.txt")
@@ -1091,6 +1098,7 @@ def test_a_variable_is_hidden_and_never_overwritten_unseen(server, page):
     said = []
     page.on("request", lambda request: said.append(request.url))
     page.on("console", lambda message: said.append(message.text))
+    miss_changes_of_variables(page)
     page.goto(f"{server.url}/ui/variables")
     click(page, "button", "New variable…")
     page.keyboard.insert_text("team/db")

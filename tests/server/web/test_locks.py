@@ -3,6 +3,8 @@
 import pytest
 from playwright.sync_api import expect
 
+from tests.server.web.driving import miss_changes_of_variables
+
 pytestmark = pytest.mark.release
 
 
@@ -25,6 +27,7 @@ def test_a_form_whose_variable_was_locked_meanwhile_asks_for_no_consent(
     server, page, action, submit
 ):
     server.client.variables.put("leader", {"name": "ann"})
+    miss_changes_of_variables(page)
     page.goto(f"{server.url}/ui/variables/var/leader@default")
     page.get_by_role("button", name=action).click()
 

@@ -356,7 +356,7 @@ def cancel_a_purge_under_way(server, page):
 
 
 @pytest.mark.parametrize(
-    ("status", "words"), [(503, "Nothing was changed"), (504, "No answer came")]
+    ("status", "words"), [(503, "Nothing was changed"), (504, "It was not done")]
 )
 def test_a_cancelled_form_does_not_try_again(server, page, status, words):
     request, requests = cancel_a_purge_under_way(server, page)
@@ -377,7 +377,7 @@ def test_a_cancelled_form_tells_that_its_request_was_carried_out(server, page):
     request.continue_()
 
     told = page.get_by_role("status")
-    expect(told).to_contain_text("Too late to cancel. web1 is purged.")
+    expect(told).to_contain_text("web1 is purged. It was too late to cancel.")
     click(page, "button", "Dismiss")
     expect(told).to_be_empty()
 
@@ -409,7 +409,7 @@ def test_a_form_that_is_cancelled_between_its_writes_sends_no_further_one(server
 
     held[0].continue_()
 
-    told = "1 of 1 ineligible, 0 of 1 began to drain"
+    told = "Ineligible: worker-00000.rack00.example.net. Began to drain: none."
     expect(page.get_by_role("status")).to_contain_text(told)
     assert not server.client.nodes.read(node_id(0)).last_drain
 

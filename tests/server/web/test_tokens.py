@@ -185,3 +185,18 @@ def test_a_client_token_sees_only_permitted_search_results_and_actions(url, root
     page.keyboard.press("ArrowDown")
     page.keyboard.press("Enter")
     expect(headline(page)).to_have_text("shop/db")
+
+
+def test_a_new_secret_is_no_longer_offered_once_its_token_is_deleted(url, root, page):
+    admin = root.acl.create_token(TokenSpec(name="boss", type="management"))
+    page.goto(link_of(url, admin, "settings/all-tokens"))
+    click(page, "button", "New token…")
+    page.keyboard.insert_text("brief")
+    click(page, "button", "management")
+    click(page, "button", "Create the token")
+    link = page.get_by_role("link", name="brief")
+
+    root.acl.delete_token(link.get_attribute("href").rpartition("/")[2])
+
+    expect(page.get_by_role("region", name="New secret")).to_contain_text("was deleted")
+    root.acl.delete_token(admin.accessor_id)

@@ -13,7 +13,7 @@ const WRITE_MS_MAX = 15_000;
 const WRITE_RETRY_MS = 400;
 const PAGE_RECORDS = 1000;
 const NO_AGENT = "The node's agent is not connected, so it cannot be asked.";
-const JSON_TYPE = { "Content-Type": "application/json" };
+export const JSON_TYPE = { "Content-Type": "application/json" };
 const FROM_PAGE = { "X-Nodestate-Page": "1" };
 const TOKEN_KEY = "nodestate.token";
 const OUTCOME_UNKNOWN = "No answer came. Check whether it was done before you try again.";
@@ -165,17 +165,18 @@ export async function readList(path, query, convert = (raw) => raw) {
 
 /**
  * Write at most once: the idempotency key makes it safe to retry through an election.
- * Returns the answer, or null if it has no body.
+ * Returns the answer, or null if it has no body. The error of an unknown outcome has the `key`.
  *
  * Once the signal `cancelled` has aborted, nothing more is sent. A request that is under way
  * is not aborted: that would not undo it, and its answer tells what came of it.
  */
 export async function write(path, body, { method = "PUT", query, reason, cancelled } = {}) {
+  const key = crypto.getRandomValues(new Uint32Array(4)).join("-");
   const headers = {
     ...JSON_TYPE,
     // A retry must not use the token of somebody who has signed in meanwhile.
     "X-Nomad-Token": token.get(),
-    "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
+    "Idempotency-Key": key,
     ...(reason && { "X-Nodestate-Reason": encodeURIComponent(reason.toWellFormed()) }),
   };
   const deadline = Date.now() + WRITE_MS_MAX;
@@ -199,9 +200,9 @@ export async function write(path, body, { method = "PUT", query, reason, cancell
     }
     await sleep(WRITE_RETRY_MS);
   }
-  if (mayBeApplied) throw new ApiError(504, OUTCOME_UNKNOWN);
-  if (cancelled?.aborted) throw new Error(CANCELLED);
-  throw new ApiError(503, "The servers take no writes at the moment. Nothing was changed.");
+  if (mayBeApplied) throw Object.assign(new ApiError(504, OUTCOME_UNKNOWN), { key });
+  if (cancelled?.aborted) throw new DOMException(CANCELLED, "AbortError");
+  throw new ApiError(503, "The servers take no writes at the moment, so it was not done.");
 }
 
 /** Have a node's agent do something. Agents know no idempotency keys: never retried. */

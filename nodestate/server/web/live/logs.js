@@ -1,5 +1,6 @@
 // Reads tasks' logs: several at once on one connection, or far back, one after the other.
 import { currentServerLeft, request, streamRecords } from "./api.js";
+import { isLive } from "./fleet.js";
 
 /** What one connection carries; the servers' `MERGED_LOGS_MAX`. */
 export const FOLLOWED_MAX = 50;
@@ -10,6 +11,15 @@ export const MATCHES_MAX = 1000;
 const LINE_CHARACTERS_MAX = 100_000;
 const MATCH_CHARACTERS_MAX = 2000;
 const TERMINAL_CODES = /\x1b\[[0-9;?]*[A-Za-z]/g;
+
+/** How agents and servers say that a directory, an allocation or its node is not there. */
+const MISSING =
+  /no such file or directory|unknown (allocation|node)|not found on client|(alloc|node) not found/i;
+export const COLLECTED = "The allocation has ended, and this is not kept on its node.";
+
+/** Why a log or a file was not read. That an ended allocation's are gone is no fault. */
+export const whyUnread = (allocation, message) =>
+  !isLive(allocation) && MISSING.test(message) ? COLLECTED : message;
 
 export const withoutCodes = (text) => text.replace(TERMINAL_CODES, "");
 
@@ -28,7 +38,8 @@ export async function* mergedPieces(allocations, query, signal) {
         bytes = bytes.subarray(start);
     }
     const text = decoders.get(AllocID).decode(bytes, { stream: true });
-    yield { source: byId.get(AllocID), text, failure: Error };
+    const source = byId.get(AllocID);
+    yield { source, text, failure: Error && whyUnread(source, Error) };
   }
 }
 
@@ -67,7 +78,7 @@ async function* readEnd(allocation, log, progress, signal) {
     signal.throwIfAborted();
     progress.failures.set(
       allocation,
-      error.status ? error.message : "The connection broke.",
+      error.status ? whyUnread(allocation, error.message) : "The connection broke.",
     );
   } finally {
     done.abort();

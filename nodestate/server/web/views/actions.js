@@ -1,15 +1,18 @@
 // Everything that changes the cluster goes through a form that first says what it does.
-import { when } from "../format.js";
+import { join, when } from "../format.js";
 import { html, useLayoutEffect, useRef, useState } from "../html.js";
-import { write } from "../live/api.js";
+import { writer } from "../live/outcomes.js";
 import { redraw } from "../live/redraw.js";
 import { Checkbox } from "./parts.js";
 
 export const REASON_CHARACTERS_MAX = 512;
+export const REST_CANCELLED = "The rest was cancelled.";
 const WRITE_TRIES_MAX = 5;
 const TOAST_MS = 6000;
 const CHANGED_MEANWHILE = "The node had just changed, so nothing was done to it.";
-const UNDER_WAY = "Nothing more is sent, but a request is under way, and may still be carried out.";
+const UNDER_WAY =
+  "Nothing more is sent, but a request is under way, and may still be carried out.";
+const ASKING = "No answer came. Whether it was done is told here once the servers can say.";
 
 let toast = null;
 let toastTimer = 0;
@@ -30,9 +33,21 @@ const explain = (error) =>
     : error.message.replace(/\d{4}-[\d-]+T[\d:]+Z/g, (time) => when(Date.parse(time) || 0));
 
 export function Toast() {
-  function undo() {
-    toast.undo(write).catch((error) => showToast({ text: explain(error) }));
+  async function undo() {
+    const { undo: run } = toast;
+    const tell = (text) => showToast({ text: `Undo: ${text}`, stays: true });
+    let wasUnknown = false;
+    function onUnknown() {
+      wasUnknown = true;
+      tell(ASKING);
+    }
     showToast(null);
+    try {
+      await run(writer(onUnknown));
+      if (wasUnknown) tell("It is done.");
+    } catch (error) {
+      tell(explain(error));
+    }
   }
   const buttons = [
     toast?.undo && html`<button aria-keyshortcuts="u" onClick=${undo}>Undo</button>`,
@@ -130,9 +145,11 @@ export function Actions({ actions, children, ...props }) {
  * An `obstacle` says why the action is not possible now, and the form cannot be submitted.
  *
  * After Cancel, the `write` that `run` was given sends nothing more, so `run` must use no other.
+ * If `run` makes several writes, `changed()` says what they have changed so far, or is empty.
+ * Every message but `done` begins with that.
  */
 export function ActionForm(props) {
-  const { submit, consent, choices, reasonHint, run, done, undo, onClose, children } = props;
+  const { submit, consent, choices, reasonHint, run, done, changed, undo, onClose } = props;
   const form = useRef();
   /** What Cancel aborts while `run` runs. */
   const running = useRef(null);
@@ -167,29 +184,39 @@ export function ActionForm(props) {
     const reason = form.current.elements.reason?.value.trim();
     running.current = new AbortController();
     const { signal: cancelled } = running.current;
+    let wasUnknown = false;
+    function report(text) {
+      setProblem(join([changed?.(), text], " "));
+      if (cancelled.aborted || !form.current) tell(changed?.(), text);
+    }
+    function onUnknown() {
+      wasUnknown = true;
+      report(ASKING);
+    }
     try {
-      await run(reason, (path, body, options) => write(path, body, { ...options, cancelled }));
+      await run(reason, writer(onUnknown, cancelled));
       // After Cancel, `onClose` would close the next form that was opened.
       if (form.current || !cancelled.aborted) onClose();
-      if (cancelled.aborted) tellCancelled(`Too late to cancel. ${done || "It is done."}`, undo);
-      else if (done) showToast({ text: done, undo });
+      if (cancelled.aborted) tell(changed?.() || done, "It was too late to cancel.", undo);
+      else if (done) showToast({ text: done, undo, stays: wasUnknown });
     } catch (error) {
-      setProblem(explain(error));
+      report(explain(error));
       setBusy(false);
-      if (cancelled.aborted) tellCancelled(explain(error));
-      else if (!form.current) showToast({ text: explain(error) });
     }
     running.current = null;
   }
 
-  function tellCancelled(text, undo) {
-    showToast({ text: `${submit}: ${text}`, undo, stays: true });
+  /** For when the form is gone: first the `changes`, or without any, which form it was. */
+  function tell(changes, text, undo) {
+    showToast({ text: `${changes || `${submit}:`} ${text}`, undo, stays: true });
   }
 
   function cancel() {
     if (running.current) {
       running.current.abort();
-      tellCancelled(UNDER_WAY);
+      tell(changed?.(), UNDER_WAY);
+    } else if (changed?.()) {
+      tell(changed(), REST_CANCELLED);
     }
     onClose();
   }
@@ -215,7 +242,7 @@ export function ActionForm(props) {
   `;
   return html`
     <form ref=${form} autocomplete="off" onSubmit=${onSubmit}>
-      ${children} ${reasonHint && reasonField}
+      ${props.children} ${reasonHint && reasonField}
       ${problem && html`<p class="is-down" role="alert">${problem}</p>`}
       ${obstacle && html`<p class="is-closed" aria-live="polite">${obstacle}</p>`}
       ${hasChanged && renewal}

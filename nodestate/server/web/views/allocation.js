@@ -121,7 +121,7 @@ function Allocation({ id }) {
   if (isShell) content = html`<${Shell} record=${record} />`;
   else if (files) {
     content = may.inNamespace(record.Namespace, "read-fs")
-      ? html`<${Files} key=${route.id} id=${record.ID} parts=${files} />`
+      ? html`<${Files} key=${route.id} allocation=${allocation} parts=${files} />`
       : html`<p class="dim">Your token may not read files.</p>`;
   }
   return html`

@@ -4,6 +4,7 @@ import { html, useEffect, useMemo, useState } from "../html.js";
 import { useStyle } from "../lazy.js";
 import { allocationsOf, isLive, toAllocation } from "../live/fleet.js";
 import {
+  COLLECTED,
   collectLogs,
   FOLLOWED_MAX,
   MATCHES_MAX,
@@ -12,6 +13,7 @@ import {
   READ_BYTES_MAX,
   READ_LOGS_MAX,
   searchLogs,
+  whyUnread,
   withoutCodes,
 } from "../live/logs.js";
 import { redraw, redrawSoon } from "../live/redraw.js";
@@ -182,6 +184,7 @@ function Logs({ name, log, allocations, followed, open }) {
       ? html`${sourceOf(line.source)}<span>${marked(line.text, text)}</span>`
       : marked(line.text, text);
   const nothing = text ? "None of the latest lines has this text." : NOTHING_YET;
+  const problem = followed ? live.problem : whyUnread(allocations[0], live.problem);
   const isBusy = reading && !reading.isDone;
   const failures = new Map([
     ...(isFound ? [] : live.failures),
@@ -205,7 +208,7 @@ function Logs({ name, log, allocations, followed, open }) {
       lines=${lines}
       row=${row}
       topic=${[text, isFound, isFound && reading.isDone].join()}
-      note=${!isFound && (live.problem || (!lines.length && nothing))}
+      note=${!isFound && (problem || (!lines.length && nothing))}
     />
     <div class="log-notes">
       <p class="dim" aria-live=${isBusy ? "off" : "polite"}>
@@ -253,10 +256,13 @@ function Failures({ failures, children }) {
     if (!byReason.has(reason)) byReason.set(reason, new Set());
     byReason.get(reason).add(`${labelOf(allocation)} ${shortId(allocation.id)}`);
   }
+  const collected = byReason.get(COLLECTED);
+  byReason.delete(COLLECTED);
   const line = ([reason, names]) =>
     html`<p class="is-down">Not read, of ${some(names)}: ${reason}</p>`;
   const left = byReason.size - REASONS_MAX;
   return [
+    collected && html`<p class="dim">Ended, and no log is kept: ${some(collected)}.</p>`,
     [...byReason].slice(0, REASONS_MAX).map(line),
     left > 0 && html`<p class="is-down">And ${plural(left, "other reason")}.</p>`,
     byReason.size > 0 && children,

@@ -21,7 +21,7 @@ import {
 } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { nodeLink } from "../route.js";
-import { ActionForm, Actions, useNodeChange } from "./actions.js";
+import { ActionForm, Actions, REST_CANCELLED, useNodeChange } from "./actions.js";
 import {
   drainConsent,
   drainWarning,
@@ -36,6 +36,9 @@ import {
 import { Ailments, Checkbox, Paged, Sign, timeIn, useRecord } from "./parts.js";
 import { nameColumn, Table } from "./table.js";
 
+const NAMED_MAX = 10;
+/** What a step returns for a node that it leaves as it is. */
+const SKIPPED = Symbol();
 const WRITES_AT_ONCE = 3;
 const CLOSINGS_AT_FIRST = 5;
 const OPEN_STATES = ["avoided", "starting", "ready"];
@@ -197,8 +200,12 @@ function Selection({ nodes, ticked, hasKeys, onClear }) {
  */
 function useBatch({ nodes, ticked }, Form) {
   const { fits } = ACTIONS.find((action) => action.Form === Form);
-  // `stepsDone` counts for each node that was changed.
-  const progress = useRef({ stepsDone: new Map(), writing: null }).current;
+  // `stepsDone` counts for each node that has had its turn, and `changed` has those written to.
+  const progress = useRef({
+    stepsDone: new Map(),
+    changed: new Set(),
+    writing: null,
+  }).current;
   // Kept here, so that a write redraws the whole form, and not only the part that counts.
   const [written, setWritten] = useState(0);
   const begun = [...progress.stepsDone.keys()].filter((node) => ticked.has(node.id));
@@ -208,6 +215,13 @@ function useBatch({ nodes, ticked }, Form) {
 }
 
 const namesOf = (nodes, separator) => nodes.map((node) => node.name).join(separator);
+
+/** For a message: the first names, and how many more there are. */
+function listOf(nodes) {
+  const more = nodes.length - NAMED_MAX;
+  const names = namesOf(nodes.toSorted(byName).slice(0, NAMED_MAX), ", ");
+  return more > 0 ? `${names} and ${number(more)} more` : names;
+}
 
 /**
  * Apply each of `steps`, `(change, node, reason)`, to all nodes before the next step. It stops
@@ -229,19 +243,31 @@ function ManyForm({ verb, done, batch, steps, consent, choices, children, ...pro
         while (queue.length && !failures.length) {
           const node = queue.shift();
           try {
-            await step(change.bind(null, write), node, reason);
+            const result = await step(change.bind(null, write), node, reason);
+            if (result !== SKIPPED) progress.changed.add(node);
             progress.stepsDone.set(node, position + 1);
             setWritten((count) => count + 1);
           } catch (error) {
-            failures.push(`${node.name}: ${error.message}`);
+            failures.push({ node, error });
           }
         }
       }
       await Promise.all(Array.from({ length: WRITES_AT_ONCE }, work));
     }
     progress.writing = null;
-    if (failures.length) throw new Error(`${failures.join(" ")} (${tally()})`);
-    onDone();
+    if (!failures.length) return onDone();
+    const faults = failures.filter(({ error }) => error.name !== "AbortError");
+    if (!faults.length) throw changed() ? new Error(REST_CANCELLED) : failures[0].error;
+    const byReason = Map.groupBy(faults, ({ error }) => error.message);
+    const line = ([reason, own]) => `${listOf(own.map(({ node }) => node))}: ${reason}`;
+    throw new Error([...byReason].map(line).join(" "));
+  }
+  function changed() {
+    const line = (word, position) => {
+      const nodes = [...progress.changed].filter((node) => stepsDoneOn(node) > position);
+      return `${capitalize(word)}: ${listOf(nodes) || "none"}.`;
+    };
+    return progress.changed.size ? done.map(line).join(" ") : "";
   }
   const tally = () =>
     join(
@@ -264,6 +290,7 @@ function ManyForm({ verb, done, batch, steps, consent, choices, children, ...pro
       obstacle=${targets.length ? obstacle : `None of the selected nodes is left to ${verb.toLowerCase()}.`}
       reasonHint=${reasonHint}
       run=${run}
+      changed=${changed}
       done=${toast ?? `${all} ${targets.length === 1 ? "is" : "are"} ${done.at(-1)}.`}
       onClose=${onClose}
     >
@@ -315,6 +342,7 @@ function OpenForm(props) {
     const opens = !staying.has(node);
     if (node.isDraining) await change(node, "drain", { MarkEligible: opens, Reason });
     else if (opens) await change(node, "eligibility", { Eligibility: "eligible", Reason });
+    else return SKIPPED;
   }
   function choose(isTicked) {
     // A second try must not skip the nodes that the first one has left closed.
@@ -329,7 +357,8 @@ function OpenForm(props) {
     openCount && `${plural(openCount, "node is", "nodes are")} eligible`,
     staying.size && `${plural(staying.size, "node stays", "nodes stay")} ineligible`,
   ]);
-  const closing = (node) => html`<p class="is-closed">${node.name}: ${words.get(node.id)}</p>`;
+  const closing = (node) =>
+    html`<p class="is-closed">${node.name}: ${words.get(node.id)}</p>`;
   const label = `Open ${some(closedBefore.map((node) => node.name))} too`;
   return html`
     <${ManyForm}
@@ -365,12 +394,15 @@ function DrainForm(props) {
   );
   const { record: preview, error } = answer;
   const leaving = preview?.Allocations.filter((one) => one.Fate !== "stays").length;
-  const text = preview ? `${plural(leaving, "allocation")} must leave.` : previewWords(error);
+  const text = preview
+    ? `${plural(leaving, "allocation")} must leave.`
+    : previewWords(error);
   const warning = drainWarning(preview);
   const drain = (change, node, reason) =>
     change(node, "drain", { DrainSpec: spec, Reason: reason });
   // All are closed first: else work would move to a node that is drained a moment later.
-  const closeFirst = (change, node, reason) => close(change, node, reasonBeforeDrain(reason));
+  const closeFirst = (change, node, reason) =>
+    close(change, node, reasonBeforeDrain(reason));
   const steps = [closeFirst, drain];
   // Before a second try, the preview changes because of the first one.
   const consent = progress.stepsDone.size ? "" : drainConsent(answer, preview);

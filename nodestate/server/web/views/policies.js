@@ -3,7 +3,7 @@ import { compareText, join, plural, some } from "../format.js";
 import { html, useState } from "../html.js";
 import { CURRENT, read } from "../live/api.js";
 import { may } from "../live/session.js";
-import { go, route } from "../route.js";
+import { goFromHere, route } from "../route.js";
 import { AccessPage, policyLink, tokenLink } from "./access-page.js";
 import { ActionForm, Actions } from "./actions.js";
 import {
@@ -161,6 +161,7 @@ function PolicyForm({ onClose }) {
   const holders = useHolders(policy.Name, reads);
   const users = holders && usersOf(policy, holders);
   async function create(reason, write) {
+    const goOn = goFromHere();
     // The API has no "create only": a write replaces the policy of that name.
     const isTaken = await read(apiPath(policy.Name), CURRENT).catch((error) => {
       if (error.status !== 404) throw error;
@@ -176,7 +177,7 @@ function PolicyForm({ onClose }) {
       throw error;
     });
     markSaved();
-    go(policyLink(policy.Name));
+    goOn(policyLink(policy.Name));
   }
   return html`
     <${ActionForm} submit="Create the policy" consent=${users} choices=${policy.Name} reasonHint="new team" run=${create} done="${policy.Name} is created." onClose=${close}>
@@ -214,6 +215,7 @@ function DeleteForm({ policy, holders, onChange, onClose }) {
   const { Name: name } = policy;
   const consent = consentOf(policy, holders);
   async function remove(reason, write) {
+    const goOn = goFromHere();
     try {
       const now = await read(apiPath(name), CURRENT);
       if (consentOf(now, await readHolders(name)) !== consent) {
@@ -223,7 +225,7 @@ function DeleteForm({ policy, holders, onChange, onClose }) {
     } finally {
       onChange();
     }
-    go(policyLink());
+    goOn(policyLink());
   }
   const users = usersOf(policy, holders);
   const unused = holders.isPartial

@@ -5,7 +5,7 @@ import { html, useLayoutEffect, useRef, useState } from "../html.js";
 import { useStyle } from "../lazy.js";
 import { CURRENT, read } from "../live/api.js";
 import { may, session, signIn } from "../live/session.js";
-import { go, route } from "../route.js";
+import { goFromHere, route } from "../route.js";
 import { AccessPage, policyLink, tokenLink } from "./access-page.js";
 import { ActionForm, Actions } from "./actions.js";
 import {
@@ -32,7 +32,8 @@ const NEW = { label: "New token", Form: TokenForm };
 const DELETE = { label: "Delete", Form: DeleteForm };
 
 const LISTED = { ...CURRENT, per_page: LISTED_MAX };
-export const CHANGED_MEANWHILE = "Somebody has changed the access rules, so nothing was done.";
+export const CHANGED_MEANWHILE =
+  "Somebody has changed the access rules, so nothing was done.";
 
 /** Read "tokens", "policies" or "roles". A write shows at once. */
 export const useList = (noun, writes = 0) =>
@@ -125,7 +126,7 @@ function TokenList({ tokens, error, onChange }) {
     !made && html`<${Actions} actions=${[NEW]} onChange=${onChange} onMade=${setMade} />`;
   return html`
     <${AccessPage} tab="Tokens" title=${title} actions=${actions}>
-      ${made && html`<${NewSecret} made=${made} onClose=${() => setMade(null)} />`}
+      ${made && html`<${NewSecret} made=${made} tokens=${tokens} onClose=${() => setMade(null)} />`}
       ${
         tokens
           ? html`
@@ -138,14 +139,22 @@ function TokenList({ tokens, error, onChange }) {
   `;
 }
 
-function NewSecret({ made, onClose }) {
+function NewSecret({ made, tokens, onClose }) {
   const heading = useRef();
+  // The first list may be older than the token.
+  const wasListed = useRef(false);
+  const listed = tokens?.find((one) => one.id === made.AccessorID);
+  wasListed.current ||= Boolean(listed);
+  const isVoid = listed ? listed.isExpired : wasListed.current && Boolean(tokens);
+  const secret = html`
+    <p class="dim">Copy it now: this page does not show it again.</p>
+    <${Command} text=${made.SecretID} />
+  `;
   useLayoutEffect(() => heading.current.focus(), []);
   return html`
     <section class="box secret" aria-label="New secret">
       <h2 tabindex="-1" ref=${heading}>The secret of ${toToken(made).name}</h2>
-      <p class="dim">Copy it now: this page does not show it again.</p>
-      <${Command} text=${made.SecretID} />
+      ${isVoid ? html`<p class="is-closed" role="alert">The token was deleted, or has expired.</p>` : secret}
       <p><button class="button main" onClick=${onClose}>Done</button></p>
     </section>
   `;
@@ -205,7 +214,8 @@ function toTtl(typed) {
 
 /** Throw a refusal, in the page's words if it is of the expiry. */
 function explainExpiry(error) {
-  const [, side, bound] = /expiration time cannot be (more|less) than (\S+)/i.exec(error.message) ?? [];
+  const [, side, bound] =
+    /expiration time cannot be (more|less) than (\S+)/i.exec(error.message) ?? [];
   if (!side) throw error;
   const limit = `${side === "more" ? "most" : "least"} ${bound.replace(/(?<=[hm])(0m)?0s$/, "")}`;
   throw new Error(`These servers allow an expiry of at ${limit}. No token was made.`);
@@ -274,7 +284,7 @@ function TokenForm({ onMade, onChange, onClose }) {
     grants = html`<p class="dim">There is no policy yet: make one under “Policies” first.</p>`;
   }
   return html`
-    <${ActionForm} submit="Create the token" consent=${gone} reasonHint="new colleague" run=${create} onClose=${onClose}>
+    <${ActionForm} submit="Create the token" consent=${gone} reasonHint="new colleague" run=${create} done="The token ${fields.name.trim()} is created." onClose=${onClose}>
       <label>
         Name
         <input required placeholder="Who uses it: the history shows this" value=${fields.name} onInput=${typed("name")} />
@@ -317,6 +327,7 @@ function DeleteForm({ token, tokens, onChange, onClose }) {
   const warnings = warningsOf(token.id, tokens);
   const consent = consentOf(token.id, tokens);
   async function remove(reason, write) {
+    const goOn = goFromHere();
     try {
       const now = consentOf(token.id, (await readNow("tokens")).map(toToken));
       if (now !== consent) throw new Error(CHANGED_MEANWHILE);
@@ -324,7 +335,7 @@ function DeleteForm({ token, tokens, onChange, onClose }) {
     } finally {
       onChange();
     }
-    go(tokenLink());
+    goOn(tokenLink());
     if (token.isOwn) signIn("");
   }
   return html`

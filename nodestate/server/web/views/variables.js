@@ -1,11 +1,11 @@
 // Variables. Their values live only in the state of the component that has read them:
 // never in the address or in storage, and in the document only once they are asked for.
-import { byName, join, plural, when } from "../format.js";
-import { html, useRef, useState } from "../html.js";
+import { byName, join, moment, plural, when } from "../format.js";
+import { html, useEffect, useRef, useState } from "../html.js";
 import { asInTextArea, withEdit } from "../line-ends.js";
 import { CURRENT } from "../live/api.js";
 import { may, session } from "../live/session.js";
-import { address, go, route, splitKey, variableLink } from "../route.js";
+import { address, go, goFromHere, route, splitKey, variableLink } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
 import {
   Blank,
@@ -21,6 +21,7 @@ import { RowLink, Table } from "./table.js";
 
 /** Only a management token gets events of variables, so the list is read again. */
 const LIST_REREAD_MS = 10_000;
+const ENTRY_REREAD_MS = 2000;
 const LISTED_MAX = 20_000;
 const PATH_PATTERN = "[a-zA-Z0-9_~\\/\\-]{1,128}";
 const HIDDEN = "••••••••";
@@ -146,10 +147,38 @@ function Entries({ variables, parts, prefix }) {
   `;
 }
 
-function Variable({ path, namespace }) {
-  // Each read is in the audit log, so there is one on opening and one after a write.
+/**
+ * Returns `{record, error, reread}`, and `changedAt` if the variable has changed since it was
+ * first read. While `isOutdated`, the record's values are known to be old.
+ *
+ * Each read of the values is in the audit log, so they are read again only when the variable's
+ * entry in the list has changed. Whoever may read a variable may list it.
+ */
+function useVariable(path, namespace) {
   const [reads, setReads] = useState(0);
+  const reread = () => setReads((count) => count + 1);
   const { record, error } = useRecord(apiPath(path), { namespace, ...CURRENT }, reads);
+  const { record: list } = useRecord(
+    "/v1/vars",
+    { namespace, prefix: path, per_page: 1 },
+    useTicks(ENTRY_REREAD_MS),
+  );
+  const entry = list?.find((one) => one.Path === path);
+  const isOutdated = entry?.ModifyIndex > record?.ModifyIndex;
+  const hasComeOrGone = entry ? error?.status === 404 : Boolean(list && record);
+  useEffect(() => {
+    if (isOutdated || hasComeOrGone) reread();
+  }, [isOutdated, hasComeOrGone, entry?.ModifyIndex]);
+  const first = useRef();
+  first.current ??= record?.ModifyIndex;
+  const latest = isOutdated ? entry : record;
+  const changedAt =
+    record && latest.ModifyIndex !== first.current && latest.ModifyTime / 1e6;
+  return { record, error, reread, changedAt, isOutdated };
+}
+
+function Variable({ path, namespace }) {
+  const { record, error, reread, changedAt, isOutdated } = useVariable(path, namespace);
   const lock = record?.Lock;
   const actions = [
     record && !lock && may.withVariables("write") && EDIT,
@@ -162,7 +191,8 @@ function Variable({ path, namespace }) {
   `;
   let content = html`<${Unread} what="this variable" error=${error} />`;
   const items = Object.entries(record?.Items ?? {});
-  if (items.length) content = html`<div class="items">${items.map(item)}</div>`;
+  if (isOutdated) content = html`<${Unread} what="its new values" />`;
+  else if (items.length) content = html`<div class="items">${items.map(item)}</div>`;
   else if (record) content = html`<p class="dim">It has no items.</p>`;
   else if (error?.status === 404)
     content = html`<p class="dim">There is no such variable.</p>`;
@@ -175,10 +205,11 @@ function Variable({ path, namespace }) {
         <${Actions}
           actions=${actions}
           ...${{ path, namespace, record, error }}
-          onChange=${() => setReads((count) => count + 1)}
+          onChange=${reread}
         />
         ${isReadOnly && html`<p class="dim">Your token may not change it.</p>`}
       </div>
+      ${changedAt && html`<p class="is-closed" aria-live="polite">It was changed at ${moment(changedAt)}, while it was open here.</p>`}
       ${
         lock &&
         html`
@@ -303,7 +334,9 @@ function clashOf(opened, stored, items) {
   const theirs = [...keys].filter((key) => opened.get(key) !== stored.get(key));
   if (!theirs.length) return "";
   const undone = theirs.filter((key) => saved.get(key) !== stored.get(key));
-  const outcome = undone.length ? `overwrites their ${join(undone)}` : "keeps their changes";
+  const outcome = undone.length
+    ? `overwrites their ${join(undone)}`
+    : "keeps their changes";
   return `Others have changed ${join(theirs)} since you began. Saving ${outcome}.`;
 }
 
@@ -332,6 +365,7 @@ function VariableForm({ path, namespace, record, error, onChange, onClose }) {
       : clashOf(itemMap(opened), stored, items);
 
   async function save(reason, write) {
+    const goOn = goFromHere();
     const names = items.map((item) => item.name);
     const twice = names.find((name, position) => names.indexOf(name) < position);
     if (twice) throw new Error(`The key “${twice}” is there twice.`);
@@ -340,7 +374,7 @@ function VariableForm({ path, namespace, record, error, onChange, onClose }) {
     };
     await change(write, place, cas, "PUT", body, reason, onChange);
     markSaved();
-    if (!opened) go(variableLink(place.path, place.namespace));
+    if (!opened) goOn(variableLink(place.path, place.namespace));
   }
   // Spelling is not checked: some browsers send what they check to a server.
   const valueField = (item) => html`
@@ -413,8 +447,9 @@ function DeleteForm({ path, namespace, record, error, onChange, onClose }) {
     error?.status === 404 ? "Somebody has deleted it already." : record?.Lock && LOCKED;
   const keys = Object.keys(record?.Items ?? {});
   async function remove(reason, write) {
+    const goOn = goFromHere();
     await change(write, { path, namespace }, cas, "DELETE", undefined, reason, onChange);
-    go(folderLink(path.split("/").slice(0, -1)));
+    goOn(folderLink(path.split("/").slice(0, -1)));
   }
   return html`
     <${ActionForm} submit="Delete ${path}" consent=${String(cas)} obstacle=${obstacle} reasonHint="unused" run=${remove} done="${path} is deleted." onClose=${onClose}>

@@ -3,6 +3,7 @@ import { join, moment, number, plural, span, when } from "../format.js";
 import { html } from "../html.js";
 import { useStyle } from "../lazy.js";
 import { unplacedCount, workOf } from "../live/fleet.js";
+import { whyUnread } from "../live/logs.js";
 import { may } from "../live/session.js";
 import { address, allocationLink, splitKey } from "../route.js";
 import { askAgent, askServers, useDetails, useInSight, usePolled } from "./asking.js";
@@ -121,7 +122,8 @@ function Stderr({ allocation }) {
     return html`<a class="link" href=${href}>${words}</a>`;
   };
   if (!mayReadStderr(allocation)) return note("Your token may not read logs.");
-  if (error) return note(`Its stderr cannot be read. ${error.message}`);
+  if (error)
+    return note(`Its stderr cannot be read. ${whyUnread(allocation, error.message)}`);
   if (text === undefined) return note("Reading stderr…");
   if (!text) return note(html`Nothing on stderr. ${logLink("stdout", "Show stdout")}`);
   return html`
