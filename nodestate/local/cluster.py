@@ -556,13 +556,14 @@ class LocalCluster:
 
 
 def _role(files: ServerFiles, standing: Standing, answer: ServerAnswer) -> str:
+    """Return a server's role. Its health comes before Raft's word, as on the web page."""
     role = standing.role
     # With ACLs the Raft status needs a token. Without one, infer the role from the probe.
     if role == DOWN and not answer.problem.startswith(NO_ANSWER):
         role = LEADER if answer.leader == files.peer else FOLLOWER
     if NO_MEMBER in answer.problem:
         return "removed"
-    if role == FOLLOWER and answer.problem.endswith(LEADERLESS):
+    if LEADERLESS in answer.problem:
         return LEADERLESS
     return role
 

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 import aiohttp
+from msgspec.structs import replace
 
 from nodestate.clock import SystemClock
 from nodestate.local.cluster import LocalCluster
@@ -20,10 +21,11 @@ from nodestate.local.probe import (
 from nodestate.local.processes import (
     ServerFiles,
 )
-from nodestate.local.switches import FaultsSeen
+from nodestate.local.switches import FaultSpan, FaultsSeen
 from nodestate.model.text import NANOSECONDS
 
 WATCH_S: Final = 0.25
+ENDED_FAULTS_MAX: Final = 20
 
 
 def with_time(text: str) -> str:
@@ -32,12 +34,30 @@ def with_time(text: str) -> str:
     return f"{now:%H:%M:%S}.{now.microsecond // 100_000}Z {text}"
 
 
+def _updated(
+    recent: list[FaultSpan], faults: list[ServerFault], now_ns: int
+) -> list[FaultSpan]:
+    """Return the recent faults once `faults` are the present ones, in the order of their start."""
+    present = [(one.server, one.state) for one in faults]
+    lasting = {(one.server, one.state) for one in recent if not one.ended_ns}
+    spans = [
+        one
+        if one.ended_ns or (one.server, one.state) in present
+        else replace(one, ended_ns=now_ns)
+        for one in recent
+    ]
+    spans += [FaultSpan(*one, now_ns) for one in present if one not in lasting]
+    ended = sorted((one for one in spans if one.ended_ns), key=lambda one: one.ended_ns)
+    return [one for one in spans if one not in ended[:-ENDED_FAULTS_MAX]]
+
+
 class Reporter:
     """Prints a line when a fault begins or ends, when a server serves again, and when the leader changes."""
 
     def __init__(self, cluster: LocalCluster, leader: ServerFiles) -> None:
         self._cluster = cluster
         self._faults: list[ServerFault] = []
+        self._recent: list[FaultSpan] = []
         self._missed: set[str] = set()
         self._leader: ServerFiles | None = leader
         self._clock = SystemClock()
@@ -69,8 +89,11 @@ class Reporter:
         cluster, before = self._cluster, self._faults
         if faults == before:
             return
+        self._recent = _updated(self._recent, faults, self._clock.now_ns())
         try:
-            put_json(cluster.faults_path, FaultsSeen(cluster.names, faults))
+            put_json(
+                cluster.faults_path, FaultsSeen(cluster.names, faults, self._recent)
+            )
         except OSError:
             # A full disk must not end the cluster. Nor may the old list stay: `doctor` and the
             # page would call a healed server absent, until the next fault.

@@ -8,7 +8,6 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -25,6 +24,7 @@ from nodestate.local.switches import (
     Switches,
     link_key,
 )
+from nodestate.model.text import Timestamp
 from nodestate.ports import (
     Connection,
     ConnectionHandler,
@@ -34,7 +34,7 @@ from nodestate.ports import (
     Network,
 )
 from nodestate.replication.network import UNACKED_MS_MAX
-from nodestate.wire.doctor import FaultShown
+from nodestate.wire.doctor import FaultShown, RecentFault
 
 if TYPE_CHECKING:
     from nodestate.planning.randomness import SeededRandom
@@ -70,6 +70,22 @@ def switched_parts(parts: Parts, switches: Switches) -> Parts:
 def with_switches(parts: Parts, path: Path) -> Parts:
     """Return the parts of a server process that obeys the switches at `path`, and the files beside."""
     in_order_path = path.with_name(IN_ORDER_NAME)
+    faults_path = path.with_name(FAULTS_NAME)
+
+    def injected_faults() -> tuple[FaultShown, ...]:
+        seen, now_s = _read_faults(faults_path), parts.clock.monotonic_s()
+        return tuple(one.shown(seen.names, now_s) for one in seen.faults)
+
+    def recent_faults() -> tuple[RecentFault, ...]:
+        return tuple(
+            RecentFault(
+                server=one.server,
+                state=one.state,
+                began=Timestamp(one.began_ns),
+                ended=Timestamp(one.ended_ns),
+            )
+            for one in _read_faults(faults_path).recent
+        )
 
     def node_order[T](items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
         if in_order_path.exists():
@@ -77,17 +93,17 @@ def with_switches(parts: Parts, path: Path) -> Parts:
         return parts.node_order(items, rng)
 
     return switched_parts(parts, Switches(path))._replace(
-        injected_faults=partial(_read_faults, path.with_name(FAULTS_NAME), parts.clock),
+        injected_faults=injected_faults,
+        recent_faults=recent_faults,
         is_local=path.with_name(LOCK_NAME).exists(),
         node_order=node_order,
     )
 
 
-def _read_faults(path: Path, clock: Clock) -> tuple[FaultShown, ...]:
+def _read_faults(path: Path) -> FaultsSeen:
     with suppress(FileNotFoundError):
-        seen = msgspec.json.decode(path.read_bytes(), type=FaultsSeen)
-        return tuple(one.shown(seen.names, clock.monotonic_s()) for one in seen.faults)
-    return ()
+        return msgspec.json.decode(path.read_bytes(), type=FaultsSeen)
+    return FaultsSeen((), ())
 
 
 def _next_look_s(left_s: float) -> float:

@@ -36,11 +36,21 @@ _DELAYS: Final = _KEYS + SERVERS_MAX
 _BYTES: Final = 8 * (_DELAYS + SERVERS_MAX)
 
 
+class FaultSpan(msgspec.Struct, frozen=True):
+    """When `up` saw a fault begin and end, in Unix time; `ended_ns` is 0 while the fault lasts."""
+
+    server: str
+    state: str
+    began_ns: int
+    ended_ns: int = 0
+
+
 class FaultsSeen(msgspec.Struct, frozen=True):
-    """The servers' names, and their faults, which `doctor` and the web page show."""
+    """The servers' names, and their present and recent faults, which `doctor` and the web page show."""
 
     names: Sequence[str]
     faults: Sequence[ServerFault]
+    recent: Sequence[FaultSpan] = ()
 
 
 def link_key(host: str, port: int) -> int:

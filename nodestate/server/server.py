@@ -55,6 +55,7 @@ from nodestate.server.api.call import HttpBackend
 from nodestate.server.api.server import HttpListener
 from nodestate.server.calls import open_keys
 from nodestate.server.calls.checkups import Checkups
+from nodestate.server.calls.own_health import own_role
 from nodestate.server.calls.sockets import most_with_clients
 from nodestate.server.leader.services import LeaderServices
 from nodestate.server.rpc.listener import RpcListener
@@ -74,7 +75,12 @@ from nodestate.system.portable import (
 )
 from nodestate.tls.contexts import PeerTls
 from nodestate.watches.watch import Watch
-from nodestate.wire.doctor import ACCESS_ADVICE, FaultShown, is_access_denied
+from nodestate.wire.doctor import (
+    ACCESS_ADVICE,
+    FaultShown,
+    RecentFault,
+    is_access_denied,
+)
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -101,6 +107,8 @@ class Parts(NamedTuple):
     """Builds the network; it is called with the arguments of `SystemNetwork`."""
     injected_faults: Callable[[], tuple[FaultShown, ...]] = tuple
     """Returns the faults that the servers of a local cluster have now."""
+    recent_faults: Callable[[], tuple[RecentFault, ...]] = tuple
+    """Returns the last faults of a local cluster, also those that have ended."""
     node_order: NodeOrder = shuffled
     has_key_file: bool = False
     """Whether a `backup.pub` is beside the settings, even if it has no usable key."""
@@ -270,6 +278,7 @@ class Server:
             clock_warning=self._timekeeper.warning,
             watched_now_ns=watched_time.now_ns,
             injected_faults=parts.injected_faults,
+            recent_faults=parts.recent_faults,
             has_key_file=parts.has_key_file,
             is_local=parts.is_local,
             node_order=parts.node_order,
@@ -304,6 +313,7 @@ class Server:
             ),
             backup_error=self._backups.error,
             journal_loss=self._journal_loss,
+            role=lambda: own_role(self._backend),
         )
         questions.answer_with(checkups.answer, kind=CHECKUP)
         return checkups

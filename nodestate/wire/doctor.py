@@ -125,6 +125,28 @@ class FaultShown(Record, frozen=True, kw_only=True):
         return f"{self.server} is {self.timed_state}"
 
 
+class RecentFault(Record, frozen=True, kw_only=True):
+    """One of the last faults of a cluster of `nodestate up`; `Ended` is `null` while it lasts."""
+
+    server: str
+    state: str
+    began: Timestamp
+    ended: Timestamp
+
+
+class ServerStatus(Record, frozen=True, kw_only=True):
+    """What a server says of itself, without asking a peer.
+
+    `Role` is `leader`, `follower`, `no leader` or `removed`. The faults are those of all servers
+    of a cluster of `nodestate up`, and `RecentFaults` has the oldest first.
+    """
+
+    name: str
+    role: str
+    faults: tuple[FaultShown, ...] = ()
+    recent_faults: tuple[RecentFault, ...] = ()
+
+
 def states_of(name: str, faults: Iterable[FaultShown]) -> str:
     """Return the field `Fault` of a server, such as `paused, isolated`."""
     return ", ".join(one.state for one in faults if one.server == name)
@@ -135,10 +157,12 @@ class ServerShown(Record, frozen=True, kw_only=True):
 
     `Certificates` has the expiry time of each certificate that the server has loaded, by port
     (`http`, `peer` or `rpc`). It is `null` if the server has not reported them. `Fault` is the
-    fault that `nodestate local` has injected into the server, such as `isolated`.
+    fault that `nodestate local` has injected into the server, such as `isolated`. `Role` is
+    as in the server's own `ServerStatus`, and empty if the server has not reported it.
     """
 
     name: str
+    role: str = ""
     http_address: str = ""
     peer_address: str = ""
     release: str = ""

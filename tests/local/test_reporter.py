@@ -5,13 +5,15 @@ from errno import ENOSPC
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
+import msgspec
 import pytest
 
 from nodestate.local import reporter
 from nodestate.local.cluster import LocalCluster, write_configs
 from nodestate.local.faults import ServerFault
 from nodestate.local.probe import ServerAnswer
-from nodestate.local.switches import FAULTS_NAME
+from nodestate.local.switches import FAULTS_NAME, FaultsSeen
+from nodestate.model.text import NANOSECONDS
 
 PAUSED, ISOLATED, DOWN = {"kind": "pause"}, {"kind": "isolate"}, {"kind": "kill"}
 SLOW = {"kind": "slow_disk", "by_s": 0.2}
@@ -25,7 +27,12 @@ def watched(tmp_path, monkeypatch):
     configs = write_configs(tmp_path, 3, 4646, has_rpc=False)
     cluster = LocalCluster(configs, tmp_path, seen.said.append)
     cluster.faults_path.parent.mkdir()
-    clock = SimpleNamespace(monotonic_s=lambda: seen.now_s, sleep=AsyncMock())
+    clock = SimpleNamespace(
+        monotonic_s=lambda: seen.now_s,
+        now_ns=lambda: int(seen.now_s * NANOSECONDS),
+        sleep=AsyncMock(),
+    )
+    seen.faults_path = cluster.faults_path
     monkeypatch.setattr(cluster, "faults", lambda _: seen.faults)
     monkeypatch.setattr(reporter, "SystemClock", lambda: clock)
     monkeypatch.setattr(reporter, "ask_server", AsyncMock(return_value=ServerAnswer()))
@@ -99,6 +106,27 @@ async def test_a_fault_during_a_leader_query_is_printed_before_the_election(
         "server1 is paused",
         "server2 leads, after 1.5 s without a leader",
     ]
+
+
+async def test_the_servers_are_told_the_last_faults_with_their_times(
+    watched, monkeypatch
+):
+    monkeypatch.setattr(reporter, "ask_leader", AsyncMock(return_value=None))
+    monkeypatch.setattr(reporter, "ENDED_FAULTS_MAX", 2)
+    isolated, paused = (
+        ServerFault("isolate", "server1"),
+        ServerFault("pause", "server2"),
+    )
+
+    for watched.now_s in range(1, 8):
+        watched.faults = [isolated, paused] if watched.now_s % 2 else [isolated]
+        await watched.reporter.look(None, {})
+
+    told = msgspec.json.decode(watched.faults_path.read_bytes(), type=FaultsSeen)
+    assert [
+        (one.state, one.began_ns // NANOSECONDS, one.ended_ns // NANOSECONDS)
+        for one in told.recent
+    ] == [("isolated", 1, 0), ("paused", 3, 4), ("paused", 5, 6), ("paused", 7, 0)]
 
 
 async def test_up_prints_faults_even_if_the_faults_file_cannot_be_written(

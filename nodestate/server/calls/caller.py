@@ -101,7 +101,7 @@ from nodestate.system.metrics import MetricsRegistry
 from nodestate.watches.event_buffer import EventBuffer
 from nodestate.watches.observers import Observer
 from nodestate.watches.watch import Watch, WatchKey, record_key, table_key
-from nodestate.wire.doctor import FaultShown
+from nodestate.wire.doctor import FaultShown, RecentFault
 from nodestate.wire.nodes import ServerListed
 from nodestate.wire.problems import NO_LEADER, Problem, ProblemError
 
@@ -157,6 +157,7 @@ class Backend:
     - `clock_warning` returns a text that says how far this machine's clock is off, or "".
     - `watched_now_ns` is `WatchedTime.now_ns`.
     - `injected_faults` returns the faults that the servers of a local cluster have now.
+    - `recent_faults` returns the last faults of a local cluster, also those that have ended.
     - `has_key_file` says whether the operator has given a `backup.pub`, usable or not.
     - `is_local` says whether this server belongs to a local cluster that `nodestate up` runs.
     """
@@ -181,6 +182,7 @@ class Backend:
     clock_warning: Callable[[], str] = lambda: ""
     watched_now_ns: Callable[[], int | None] = lambda: None
     injected_faults: Callable[[], tuple[FaultShown, ...]] = tuple
+    recent_faults: Callable[[], tuple[RecentFault, ...]] = tuple
     has_key_file: bool = False
     is_local: bool = False
     node_order: NodeOrder = shuffled

@@ -36,6 +36,7 @@ class Checkup(msgspec.Struct, frozen=True, kw_only=True):
     backup_error: str = ""
     seals_keys: bool = False
     journal_loss: str = ""
+    role: str = ""
 
 
 class Checkups:
@@ -49,12 +50,14 @@ class Checkups:
         ask_peer: Callable[[str, float], Awaitable[bytes]],
         backup_error: Callable[[], str],
         journal_loss: Callable[[], str] = lambda: "",
+        role: Callable[[], str] = lambda: "",
     ) -> None:
         self._config = config
         self._disk = disk
         self._ask_peer = ask_peer
         self._backup_error = backup_error
         self._journal_loss = journal_loss
+        self._role = role
         self._measuring: asyncio.Task[int | None] | None = None
         self.read_certificates()
 
@@ -100,4 +103,5 @@ class Checkups:
             backup_error=self._backup_error(),
             seals_keys=bool(config.backup_public_keys),
             journal_loss=self._journal_loss(),
+            role=self._role(),
         )

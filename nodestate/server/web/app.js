@@ -119,12 +119,12 @@ function ServersBadge() {
 
 function Notice() {
   if (isCutOff() && session.phase === "loading") return null; // `Loading` says why
-  const notUpdated = (since, cause) => html`
-    <p class="notice grave">Not updated since ${clock(since)}: ${cause}. The page keeps trying.</p>
+  const notUpdated = (cause) => html`
+    <p class="notice grave">Not updated since ${clock(confirmedAt())}: ${cause}. The page keeps trying.</p>
   `;
-  if (isCutOff()) return notUpdated(session.lostAt, session.problem || "no server answers");
+  if (isCutOff()) return notUpdated(session.problem || "no server answers");
   if (isOverdue() && !isLeaderless()) {
-    return notUpdated(confirmedAt(), "the server does not answer, or lags behind its leader");
+    return notUpdated("the server does not answer, or lags behind its leader");
   }
   const lacksJobs =
     session.phase === "live" && route.section === "clients" && !may.readJobs();

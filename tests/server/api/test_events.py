@@ -401,12 +401,14 @@ async def test_the_pages_stream_tells_the_age_of_the_state_each_second(make_api)
     api = await make_api(raft_heartbeat_s=0.05)
     from_page = {"X-Nodestate-Page": "1"}
     async with streaming(api, f"{TOPIC}&stale", from_page) as stream:
-        assert await stream.line() == {"AgeMs": 0}
+        assert await stream.line() == {"AgeMs": 0, "CaughtUpMs": 0}
 
         api.leadership.last_contact_s = 4.1
         await api.clock.step(1.1)
 
-        assert await stream.line() == {"AgeMs": pytest.approx(4000, abs=1)}
+        beat = await stream.line()
+        assert beat["AgeMs"] == pytest.approx(4000, abs=1)
+        assert 1000 <= beat["CaughtUpMs"] <= 1100
 
 
 async def test_a_stream_reports_a_restore_as_a_gap_and_goes_on(api):

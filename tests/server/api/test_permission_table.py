@@ -214,6 +214,7 @@ EXPECTED = {
     (READ, "/v1/regions"): "open",
     (READ, "/v1/metrics/servers"): "open",
     (READ, "/v1/status/doctor"): "open",
+    (READ, "/v1/status/server"): "open",
     (READ, "/v1/metrics"): "open",
     (READ, "/v1/openapi.json"): "open",
     (READ, "/v1/agent/health"): "open",

@@ -356,6 +356,21 @@ async def test_format_prometheus_gives_metrics_as_prometheus_text(api):
     assert "nodestate_api_connections 1" in answer.text
 
 
+@pytest.mark.parametrize(
+    ("changes", "role"),
+    [({}, "leader"), ({"leader_id": None}, "no leader"), ({"last_contact_s": 600}, "no leader")],
+)  # fmt: skip
+async def test_a_server_and_its_diagnosis_tell_the_same_role(api, changes, role):
+    for name, value in changes.items():
+        setattr(api.leadership, name, value)
+
+    status = (await api.get("/v1/status/server")).json
+    (shown,) = (await api.get("/v1/status/doctor")).json["Servers"]
+
+    assert status == {"Name": "server1", "Role": role, "Faults": [], "RecentFaults": []}
+    assert shown["Role"] == role
+
+
 async def test_any_server_collects_the_metrics_of_the_reachable_servers(api):
     api.leadership.addresses += (
         ServerAddress("server2", "127.0.0.1:5647", "127.0.0.1:5646"),

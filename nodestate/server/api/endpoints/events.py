@@ -110,11 +110,14 @@ class Consumer:
                 kinds=self._kinds,
                 changed_index=selection.changed_index(backend.view.state()),
             )
+        self._opened_at_s = backend.clock.monotonic_s()
+        self._caught_up_at_s: float | None = None
+        """When the stream last had no entry left to send."""
         self._first_line = (
             self._beat() if gap is None else self._placed(gap_line(gap, is_first=True))
         )
         self._beat_every_s = PAGE_HEARTBEAT_S if self._is_for_page else HEARTBEAT_S
-        self._beat_at_s = backend.clock.monotonic_s() + self._beat_every_s
+        self._beat_at_s = self._opened_at_s + self._beat_every_s
         self._has_acls = call.has_acls
         self._acl_indexes = self._current_acl_indexes()
 
@@ -224,12 +227,28 @@ class Consumer:
             self._next_index = entry.index + 1
             byte_count += len(line)
             lines.append(self._placed(line))
+        if self._is_for_page:
+            self._note_if_caught_up()
         return lines[0] if len(lines) == 1 else b"".join(lines)
 
+    def _note_if_caught_up(self) -> None:
+        if self._buffer.next_entry(self._next_index) is None:
+            self._caught_up_at_s = self._backend.clock.monotonic_s()
+
     def _beat(self) -> bytes:
+        """Return a heartbeat. The page's says up to when the lines before it are complete.
+
+        On a slow link a heartbeat arrives late, behind large entries, so the page cannot go by
+        its arrival. `CaughtUpMs` counts from the start of the stream.
+        """
         if self._is_for_page:
-            return b'{"AgeMs":%d}\n' % state_age_ms(self._backend)
-        return HEARTBEAT
+            self._note_if_caught_up()
+        if self._caught_up_at_s is None:
+            return HEARTBEAT
+        return b'{"AgeMs":%d,"CaughtUpMs":%d}\n' % (
+            state_age_ms(self._backend),
+            1000 * (self._caught_up_at_s - self._opened_at_s),
+        )
 
     def _due_lines(self) -> list[bytes]:
         """Return any heartbeat or gap notice that is due."""

@@ -53,11 +53,12 @@ from nodestate.server.api.route import (
 from nodestate.server.api.shapes import encode
 from nodestate.server.api.web import PAGE_HEADER, state_age_ms
 from nodestate.server.calls.caller import ask_leader
+from nodestate.server.calls.own_health import OK, own_health, own_role
 from nodestate.server.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.server.calls.problems import too_many
-from nodestate.server.calls.waiting import is_fresh
 from nodestate.system.logs import LISTENERS_MAX, Listener
 from nodestate.watches.watch import table_key
+from nodestate.wire.doctor import ServerStatus
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 from nodestate.wire.problems import Problem, ProblemError
 
@@ -66,13 +67,6 @@ RAFT_PROTOCOL: Final = "3"
 ALIVE: Final = "alive"
 FAILED: Final = "failed"
 """The status of a peer that this server cannot reach."""
-OK: Final = "ok"
-NO_LEADER_KNOWN: Final = "no leader"
-IN_DISPUTE: Final = "the servers have different states, and no majority the same"
-NO_CLUSTER: Final = (
-    "no leader: the cluster has not formed, or not added this server yet"
-)
-NOT_A_MEMBER: Final = "not a member of the cluster: removed, or not added yet"
 NO_CLIENT: Final = "client not enabled"
 
 
@@ -104,27 +98,22 @@ async def read_health(call: HttpCall) -> Reply:
     if wanted == "client":
         health["client"] = PartHealth(ok=False, message=NO_CLIENT)
     else:
-        health["server"] = _server_health(call.backend)
+        health["server"] = own_health(call.backend)
     is_well = all(part.ok for part in health.values())
     return call.json(health, status=200 if is_well else 500)
 
 
-def _server_health(backend: HttpBackend) -> PartHealth:
-    """Return this server's health, with its first problem; causes come before consequences."""
-    status = backend.leadership.status()
-    members = backend.admin.membership().members
-    if not members:
-        return PartHealth(ok=False, message=NO_CLUSTER)
-    if status.is_removed or all(
-        member.server_id != status.server_id for member in members
-    ):
-        return PartHealth(ok=False, message=NOT_A_MEMBER)
-    if backend.is_in_dispute():
-        return PartHealth(ok=False, message=IN_DISPUTE)
-    if status.leader_id is None or not is_fresh(backend):
-        return PartHealth(ok=False, message=NO_LEADER_KNOWN)
-    # The other servers' clocks outvote a wrong clock, so this server stays healthy, with a warning.
-    return PartHealth(ok=True, message=backend.clock_warning() or OK)
+async def read_server_status(call: HttpCall) -> Reply:
+    """Answer `GET /v1/status/server`. It waits for no peer, which a fault may have frozen."""
+    backend = call.backend
+    check_region(call.query, backend.config)
+    status = ServerStatus(
+        name=backend.config.name,
+        role=own_role(backend),
+        faults=backend.injected_faults(),
+        recent_faults=backend.recent_faults(),
+    )
+    return call.json(status)
 
 
 async def list_members(call: HttpCall) -> Reply:
@@ -739,6 +728,14 @@ ROUTES: Final = (
         list_peers,
         OPEN,
         indexless_read("List the servers", list[str], *READING),
+    ),
+    Route(
+        READS,
+        "/v1/status/server",
+        "status.server",
+        read_server_status,
+        OPEN,
+        indexless_read("Read this server's role", ServerStatus, PRETTY, REGION),
     ),
     Route(
         READS,

@@ -3,9 +3,12 @@
 // there is no leader.
 import { tabStorage } from "../storage.js";
 
+/** The limits on an answer count from its last byte: a slow link may take any time in all. */
 const ANSWER_MS_MAX = 20_000;
 /** Longer than a server waits for a node's agent: a slow agent is no reason to fail over. */
 const AGENT_MS_MAX = 130_000;
+/** The heartbeats of the event stream come each second. */
+const BEAT_MS_MAX = 3000;
 const PROBE_MS_MAX = 2000;
 /** A server whose state is older than this lags, or is cut off. */
 export const STATE_AGE_MS_MAX = 2000;
@@ -23,13 +26,15 @@ const CANCELLED = "Nothing was changed, because the form was cancelled.";
 export const CURRENT = { stale: null, consistent: "" };
 
 const others = document.querySelector("meta[name=other-servers]").content.split(" ");
-const origins = [...new Set([location.origin, ...others.filter(Boolean)])];
+export const origins = [...new Set([location.origin, ...others.filter(Boolean)])];
 
 /** The server that is asked. `left` ends its streams when the page moves on. */
-let server = { position: 0, left: new AbortController() };
+let server = { position: 0, left: new AbortController(), byteAt: 0 };
 
 export const currentOrigin = () => origins[server.position];
 export const currentServerLeft = () => server.left.signal;
+/** Whether the server that is asked has sent a byte of any answer after a time. */
+export const hasSentSince = (at) => server.byteAt > at;
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 export const token = {
@@ -52,8 +57,19 @@ export function failOver(failed = server) {
 
 function moveTo(position) {
   const { left } = server;
-  server = { position, left: new AbortController() };
+  server = { position, left: new AbortController(), byteAt: 0 };
   left.abort();
+}
+
+/** Ask any server what it can answer at once. Throws if the server does not say. */
+export async function askBriefly(origin, path) {
+  const response = await fetch(origin + path, {
+    cache: "no-store",
+    headers: FROM_PAGE,
+    signal: AbortSignal.timeout(PROBE_MS_MAX),
+  });
+  if (!response.ok) throw new ApiError(response.status, "The server does not say.");
+  return response;
 }
 
 /**
@@ -61,12 +77,7 @@ function moveTo(position) {
  * send may know a leader, and get no entries. Throws if the server does not say.
  */
 export async function probe(origin) {
-  const response = await fetch(`${origin}/v1/status/leader?stale`, {
-    cache: "no-store",
-    headers: FROM_PAGE,
-    signal: AbortSignal.timeout(PROBE_MS_MAX),
-  });
-  if (!response.ok) throw new ApiError(response.status, "The server does not say.");
+  const response = await askBriefly(origin, "/v1/status/leader?stale");
   const hasLeader = Boolean(await response.json());
   const ageMs = Number(response.headers.get("X-Nomad-LastContact"));
   return { hasLeader, ageMs, isCurrent: hasLeader && ageMs <= STATE_AGE_MS_MAX };
@@ -82,30 +93,59 @@ export function seekCurrentServer() {
   });
 }
 
-/** Send one request, and return the response once its head is there. */
-export async function request(path, query = {}, { headers, ...options } = {}) {
+/** A `signal` that aborts once the limit that was last given to `allow` has passed. */
+function watchSilence() {
+  const silence = new AbortController();
+  const giveUp = () => silence.abort(new DOMException("No byte came.", "TimeoutError"));
+  let timer;
+  function allow(ms) {
+    clearTimeout(timer);
+    if (ms < Infinity) timer = setTimeout(giveUp, ms);
+  }
+  return { signal: silence.signal, allow };
+}
+
+/**
+ * Send one request, and return the answer's headers and body once its head is there. It is given
+ * up if the head takes `headMs`, or if no byte of the body comes for `silenceMs`.
+ */
+export async function request(path, query = {}, options = {}) {
+  const { headers, signal, silenceMs = Infinity, headMs = silenceMs, ...others } = options;
   const asked = server;
   const url = new URL(path, currentOrigin());
   for (const [name, values] of Object.entries(query)) {
     for (const value of [values ?? []].flat()) url.searchParams.append(name, value);
   }
+  const silence = watchSilence();
   let response;
   try {
+    silence.allow(headMs);
     response = await fetch(url, {
       cache: "no-store",
-      signal: AbortSignal.timeout(ANSWER_MS_MAX),
+      signal: AbortSignal.any([silence.signal, signal].filter(Boolean)),
       headers: {
         ...FROM_PAGE,
         ...(token.get() && { "X-Nomad-Token": token.get() }),
         ...headers,
       },
-      ...options,
+      ...others,
     });
   } catch (error) {
     if (error.name !== "AbortError") failOver(asked);
     throw new ApiError(0, "The server does not answer.");
   }
-  if (response.ok) return response;
+  silence.allow(silenceMs);
+  const watched = new TransformStream({
+    transform(bytes, controller) {
+      asked.byteAt = Date.now();
+      silence.allow(silenceMs);
+      controller.enqueue(bytes);
+    },
+    flush: () => silence.allow(Infinity),
+  });
+  if (response.ok) {
+    return new Response(response.body?.pipeThrough(watched), { headers: response.headers });
+  }
   // The reason is read first: failing over aborts the requests to this server.
   const reason = await response.text().catch(() => "");
   if (response.status === 503) failOver(asked);
@@ -113,15 +153,13 @@ export async function request(path, query = {}, { headers, ...options } = {}) {
   throw new ApiError(response.status, isUnreached ? NO_AGENT : reason.trim());
 }
 
-/** Gives a request up when it takes too long, or the page moves to another server. */
-const patience = (path, ...others) =>
-  AbortSignal.any([
-    AbortSignal.timeout(path.startsWith("/v1/client/") ? AGENT_MS_MAX : ANSWER_MS_MAX),
-    server.left.signal,
-    ...others,
-  ]);
+/** The options that give a request up when it is silent, or the page moves to another server. */
+export const patience = (path, ...others) => ({
+  signal: AbortSignal.any([server.left.signal, ...others]),
+  silenceMs: path.startsWith("/v1/client/") ? AGENT_MS_MAX : ANSWER_MS_MAX,
+});
 
-export async function read(path, query, options = { signal: patience(path) }) {
+export async function read(path, query, options = patience(path)) {
   const response = await request(path, { stale: "", ...query }, options);
   return response.json();
 }
@@ -129,7 +167,7 @@ export async function read(path, query, options = { signal: patience(path) }) {
 /** Read until `signal` aborts. A question that needs a `body` is sent with PUT. */
 export async function readUntil(signal, path, query, { body, isText }) {
   const options = {
-    signal: patience(path, signal),
+    ...patience(path, signal),
     ...(body && { method: "PUT", headers: JSON_TYPE, body: JSON.stringify(body) }),
   };
   const response = await request(path, { stale: "", ...query }, options);
@@ -138,7 +176,7 @@ export async function readUntil(signal, path, query, { body, isText }) {
 
 /** Read one page until a signal aborts: `{record, index, next}`. */
 export async function readPage(path, query, ...signals) {
-  const options = { signal: patience(path, ...signals) };
+  const options = patience(path, ...signals);
   const response = await request(path, { stale: "", ...query }, options);
   return {
     record: await response.json(),
@@ -187,7 +225,7 @@ export async function write(path, body, { method = "PUT", query, reason, cancell
         method,
         headers,
         body: JSON.stringify(body),
-        signal: patience(path),
+        ...patience(path),
       });
       return await response.json().catch(() => null);
     } catch (error) {
@@ -209,7 +247,7 @@ export async function write(path, body, { method = "PUT", query, reason, cancell
 export async function tellAgent(path, body) {
   const options = { method: "PUT", headers: JSON_TYPE, body: JSON.stringify(body) };
   try {
-    await request(path, {}, { ...options, signal: patience(path) });
+    await request(path, {}, { ...options, ...patience(path) });
   } catch (error) {
     throw [0, 502, 504].includes(error.status) ? new ApiError(504, OUTCOME_UNKNOWN) : error;
   }
@@ -217,12 +255,13 @@ export async function tellAgent(path, body) {
 
 /**
  * Yield the text of an endless answer as it arrives, beginning with "" once it is open.
- * Throws when `signal` aborts or the page moves to another server.
+ * Throws when `signal` aborts or the page moves to another server. `limits` are those of `request`.
  */
-export async function* streamText(path, query, signal) {
+export async function* streamText(path, query, signal, limits) {
   const done = new AbortController();
   try {
     const response = await request(path, query, {
+      ...limits,
       signal: AbortSignal.any([signal, done.signal, server.left.signal]),
     });
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -244,16 +283,17 @@ export function openSocket(path, query) {
   return socket;
 }
 
-/** Yield the lines of the event stream; a heartbeat has no `Events`. */
+/** Yield the event stream's lines; a heartbeat has no `Events`. Silence is a `TimeoutError`. */
 export function streamEvents(query, signal) {
   const wanted = { stale: "", details: true, namespace: "*", ...query };
-  return streamRecords("/v1/event/stream", wanted, signal);
+  const limits = { headMs: ANSWER_MS_MAX, silenceMs: BEAT_MS_MAX };
+  return streamRecords("/v1/event/stream", wanted, signal, limits);
 }
 
 /** Yield the records of an endless answer that has one in each line. */
-export async function* streamRecords(path, query, signal) {
+export async function* streamRecords(path, query, signal, limits) {
   let rest = "";
-  for await (const text of streamText(path, query, signal)) {
+  for await (const text of streamText(path, query, signal, limits)) {
     const lines = text.split("\n");
     lines[0] = rest + lines[0];
     rest = lines.pop();

@@ -1,9 +1,18 @@
 // Samples the servers. Also probes the one that is asked: if it is frozen or cut off from its
 // peers, its event stream stays open and silent.
 //
-// Who leads and who is away is taken from the diagnosis alone, so that no two parts of the
-// page disagree. The metrics add the figures.
-import { currentOrigin, probe, read, seekCurrentServer, sleep } from "./api.js";
+// A server's role is what that server says of itself: to the page, or else to the server that
+// makes the diagnosis. A sample never waits for the diagnosis, which waits for frozen peers.
+import {
+  askBriefly,
+  currentOrigin,
+  hasSentSince,
+  origins,
+  probe,
+  readUntil,
+  seekCurrentServer,
+  sleep,
+} from "./api.js";
 import { redrawSoon } from "./redraw.js";
 import { session } from "./session.js";
 
@@ -11,7 +20,11 @@ const PREFIX = "nodestate_replication_";
 const SAMPLE_MS = 1000;
 /** While all is well and nobody looks at the Servers view. */
 const IDLE_SAMPLE_MS = 5000;
-const ANSWER_MS_MAX = 5000;
+/** Answers that take longer count in the next sample. */
+const SAMPLE_WAIT_MS = 400;
+/** Longer than from one sample to the next. */
+const STATUS_KEPT_MS = 2500;
+const DIAGNOSIS_MS_MAX = 5000;
 const SAMPLES_MAX = 300;
 const PROBE_MS = 1000;
 /** After so many probes in a row that the server fails, look for another server. */
@@ -21,9 +34,22 @@ const OVERDUE_MS = 3500;
 const OVERDUE_CHECK_MS = 250;
 /** A failover that takes less than this is not worth a warning. */
 const LOST_NOTICE_MS = 2000;
+const ROLES = {
+  leader: "leads",
+  follower: "follows",
+  "no leader": "leaderless",
+  removed: "leaderless",
+};
 
-/** Oldest first. `servers` is empty if the asked server did not answer. */
+/** Oldest first. `servers` is empty if no server has answered. */
 export const samples = [];
+/** By name, what each server has last said of itself, and when that came. */
+const statuses = new Map();
+/** The members with their metrics, which are read together with the diagnosis. */
+let members = [];
+let membersAt = 0;
+/** Whether the last attempt to read the diagnosis has worked. */
+let isDiagnosed = false;
 let hasLeader = true;
 /** The latest time at which a probed server is known to have been current. */
 let probedAt = Date.now();
@@ -41,14 +67,15 @@ export const isOverdue = () =>
 export const mayBeOld = () => isLeaderless() || isCutOff() || isOverdue();
 /** What `nodestate doctor` shows: the rules are the server's. */
 export let diagnosis = { Findings: [] };
-export const alarms = () =>
-  diagnosis.Findings.filter((one) => ["critical", "warning"].includes(one.Severity));
+export const alarms = (found = diagnosis) =>
+  (found?.Findings ?? []).filter((one) => ["critical", "warning"].includes(one.Severity));
 export const signOf = ({ Severity }) =>
   ({ critical: "down", warning: "closed" })[Severity] ?? "ready";
 export const pause = () => alarms().find((one) => one.Check === "scheduler-paused");
 
 addEventListener("signout", () => {
   samples.length = 0;
+  members = [];
   diagnosis = { Findings: [] };
 });
 
@@ -69,49 +96,106 @@ export async function startProbing() {
     if (answer?.hasLeader && !session.lostAt) {
       probedAt = Math.max(probedAt, askedAt - answer.ageMs);
     }
+    // On a slow link, a probe waits behind large answers. A move would begin those anew.
+    if (!answer && hasSentSince(askedAt)) continue;
     failures = answer?.isCurrent ? 0 : failures + 1;
     if (failures >= FAILED_PROBES_MAX) seekCurrentServer();
   }
 }
 
 export async function startSampling(isWatched) {
+  let diagnosing = null;
   for (; ; await sleep(SAMPLE_MS)) {
     const last = samples.at(-1);
     const isIdle = last?.leader && !isWatched() && !session.lostAt && !mayBeOld();
     if (document.hidden || (isIdle && Date.now() - last.at < IDLE_SAMPLE_MS)) continue;
-    const servers = await readServers().catch(() => []);
-    samples.push(toSample(servers));
+    diagnosing ??= readDiagnosis().finally(() => (diagnosing = null));
+    const asking = (isWatched() ? origins : [currentOrigin()]).map(readStatus);
+    await Promise.race([Promise.allSettled([diagnosing, ...asking]), sleep(SAMPLE_WAIT_MS)]);
+    samples.push(takeSample());
     if (samples.length > SAMPLES_MAX) samples.shift();
     redrawSoon();
   }
 }
 
-async function readServers() {
-  const options = { signal: AbortSignal.timeout(ANSWER_MS_MAX) };
-  const { number } = session;
-  const [members, found] = await Promise.all([
-    read("/v1/metrics/servers", { prefix: PREFIX }, options),
-    // Without the usual signal: a move to another server must not pass for silence.
-    read("/v1/status/doctor", {}, {}),
-  ]);
-  if (session.number !== number) return []; // asked with the token before
-  diagnosis = found;
-  return members.map(toServer);
+async function readStatus(origin) {
+  const status = await (await askBriefly(origin, "/v1/status/server")).json();
+  statuses.set(status.Name, { ...status, at: Date.now() });
 }
 
-function roleOf(name, faults) {
-  if (faults.some((one) => one.TakesOut)) return "silent";
-  // Without a leader, the asked server cannot tell a dead peer from its own isolation.
-  if (!diagnosis.Leader) return "unknown";
-  if (name === diagnosis.Leader) return "leads";
-  return isAway(name) ? "silent" : "follows";
+async function readDiagnosis() {
+  const { number } = session;
+  const origin = currentOrigin();
+  // Not `AbortSignal.timeout`, on which the page would leave a server whose link is only busy.
+  const late = new AbortController();
+  const timer = setTimeout(() => late.abort(), DIAGNOSIS_MS_MAX);
+  try {
+    const answers = await Promise.all([
+      readUntil(late.signal, "/v1/metrics/servers", { prefix: PREFIX }, {}),
+      readUntil(late.signal, "/v1/status/doctor", {}, {}),
+    ]);
+    if (session.number !== number) return; // asked with the token before
+    [members, diagnosis] = answers;
+    [membersAt, isDiagnosed] = [Date.now(), true];
+  } catch {
+    // A move to another server must not pass for silence.
+    if (origin === currentOrigin()) isDiagnosed = false;
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+const faultsText = (faults = []) => faults.map((one) => [one.Server, one.State]).join();
+
+function takeSample() {
+  const at = Date.now();
+  const heard = [...statuses.values()]
+    .filter((one) => at - one.at < STATUS_KEPT_MS)
+    .sort((a, b) => b.at - a.at);
+  // What the page was told itself comes first, and of that the newest.
+  const reports = [...heard, ...((isDiagnosed && diagnosis.Servers) || [])];
+  const { Faults: faults = [] } = heard[0] ?? (isDiagnosed ? diagnosis : {});
+  const isOut = (name) => faults.some((one) => one.Server === name && one.TakesOut);
+  const saidBy = (name) => ROLES[reports.find((one) => one.Name === name)?.Role];
+  const leader = reports
+    .map((one) => one.Name)
+    .find((name) => saidBy(name) === "leads" && !isOut(name));
+
+  function roleOf(name) {
+    if (isOut(name)) return "silent";
+    const said = saidBy(name);
+    // Two servers say that they lead only if one of them has said so before an election.
+    if (said === "leads" && name !== leader) return "unknown";
+    // Without a leader, the asked server cannot tell a dead peer from its own isolation.
+    return said ?? (leader && isDiagnosed && isAway(name) ? "silent" : "unknown");
+  }
+
+  const servers = (heard.length || isDiagnosed ? members : []).map((member) => ({
+    ...toServer(member),
+    role: roleOf(member.Name),
+    faults: faults.filter((one) => one.Server === member.Name),
+  }));
+  const isAgreed =
+    isDiagnosed &&
+    (diagnosis.Leader || undefined) === leader &&
+    faultsText(diagnosis.Faults) === faultsText(faults);
+  return {
+    at,
+    servers,
+    leader,
+    faults,
+    recentFaults: heard[0]?.RecentFaults ?? samples.at(-1)?.recentFaults ?? [],
+    /** The diagnosis, unless an election or a fault has overtaken it. */
+    diagnosis: isAgreed ? diagnosis : null,
+    ...countWrites(servers),
+  };
 }
 
 const isAway = (name) =>
+  diagnosis.Leader &&
   diagnosis.Findings.some((one) => one.Check === "server-away" && one.Server === name);
 
 function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
-  const faults = (diagnosis.Faults ?? []).filter((one) => one.Server === name);
   const find = (kind, suffix) =>
     metrics?.[kind].find((one) => one.Name === `${PREFIX}${suffix}`);
   const gauge = (name) => find("Gauges", name)?.Value ?? 0;
@@ -119,8 +203,6 @@ function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
   return {
     name,
     isVoter,
-    faults,
-    role: roleOf(name, faults),
     hasFigures: Boolean(metrics),
     // The metrics may be from just before the election.
     leaderTerm: gauge("is_leader") ? gauge("term") : null,
@@ -132,17 +214,17 @@ function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
   };
 }
 
-function toSample(servers) {
-  const at = Date.now();
-  const leader = servers.find((one) => one.role === "leads");
+function countWrites(servers) {
   const commitIndex = Math.max(0, ...servers.map((one) => one.commitIndex));
-  const before = samples.findLast((sample) => sample.leader);
+  const before = samples.findLast(
+    (sample) => sample.leader && sample.commitIndex && sample.countedAt < membersAt,
+  );
   const writes = before
-    ? Math.max(0, commitIndex - before.commitIndex) / ((at - before.at) / 1000)
+    ? Math.max(0, commitIndex - before.commitIndex) / ((membersAt - before.countedAt) / 1000)
     : 0;
-  return { at, servers, leader: leader?.name, commitIndex, writes };
+  return { commitIndex, countedAt: membersAt, writes };
 }
 
-/** What a server was in a sample: "leads", "follows", "silent", or "unknown". */
+/** What a server was in a sample: "leads", "follows", "leaderless", "silent", or "unknown". */
 export const roleIn = (sample, name) =>
   sample.servers.find((one) => one.name === name)?.role ?? "unknown";

@@ -6,6 +6,7 @@ import {
   ApiError,
   CURRENT,
   currentServerLeft,
+  patience,
   read,
   readList,
   readPage,
@@ -23,10 +24,8 @@ import { redraw, redrawSoon } from "./redraw.js";
 
 const RETRY_MS_MIN = 200;
 const RETRY_MS_MAX = 3000;
-/** Until a heartbeat has told the state's age: a server of 0.13.0 beats only every 30 s. */
-const SILENCE_MS_MAX = 45_000;
-/** Heartbeats that tell the age come each second. */
-const BEATS_SILENCE_MS_MAX = 3000;
+/** How long a stream may say that its server is behind, before it is opened again. */
+const BEHIND_MS_MAX = 3000;
 /** Long enough to try each of five servers once. */
 const PROBLEM_KEPT_MS = 5 * RETRY_MS_MAX;
 /** No stream tells a token for variables alone that it was deleted, or has expired. */
@@ -249,7 +248,7 @@ async function load(signal) {
   const head = await request(
     "/v1/event/stream",
     { ...ALL, stale: "", topic: topics() },
-    { method: "HEAD", signal: left },
+    { method: "HEAD", ...patience("/v1/event/stream") },
   );
   const [nodes, allocations, jobs, deployments, failures] = await Promise.all([
     readNodes(store.NODE_FIELDS, (query) => readAllowed("/v1/nodes", query)),
@@ -275,7 +274,7 @@ async function load(signal) {
     .sort((a, b) => a.ModifyIndex - b.ModifyIndex || a.ModifyTime - b.ModifyTime)
     .forEach(store.keepFailures);
   index = Number(head.headers.get("X-Nomad-Index"));
-  session.phase = "live";
+  Object.assign(session, { phase: "live", heardAt: Date.now() });
   redrawSoon();
   clearPast();
   readingTurns.abort();
@@ -287,28 +286,26 @@ async function load(signal) {
 /**
  * Yield the stream's entries until it ends, or its server is silent or behind for too long.
  * A proxy may then give the next stream to another server.
+ *
+ * A heartbeat has `currentAt`: the latest time at which the stream is known to have been current.
  */
 async function* entries(query, signal) {
-  const silence = new AbortController();
-  let limitMs = SILENCE_MS_MAX;
-  let timer = setTimeout(() => silence.abort(), limitMs);
+  const askedAt = Date.now();
+  let behindAt = 0;
   try {
-    for await (const entry of streamEvents(
-      query,
-      AbortSignal.any([signal, silence.signal]),
-    )) {
-      const isBehind = entry.AgeMs > STATE_AGE_MS_MAX && limitMs !== SILENCE_MS_MAX;
-      if ("AgeMs" in entry) limitMs = BEATS_SILENCE_MS_MAX;
-      if (!isBehind) {
-        clearTimeout(timer);
-        timer = setTimeout(() => silence.abort(), limitMs);
+    for await (const entry of streamEvents(query, signal)) {
+      if ("AgeMs" in entry) {
+        // A heartbeat may have waited behind large entries, so its arrival says too little.
+        const caughtUpAt = Math.min(Date.now(), askedAt + (entry.CaughtUpMs ?? Infinity));
+        entry.currentAt = caughtUpAt - entry.AgeMs;
       }
+      const isBehind = Date.now() - entry.currentAt > STATE_AGE_MS_MAX;
+      behindAt = isBehind ? behindAt || Date.now() : 0;
       yield entry;
+      if (isBehind && Date.now() - behindAt >= BEHIND_MS_MAX) return;
     }
   } catch (error) {
-    if (!silence.signal.aborted) throw error;
-  } finally {
-    clearTimeout(timer);
+    if (error.name !== "TimeoutError") throw error;
   }
 }
 
@@ -320,7 +317,8 @@ async function follow(signal) {
     if (entry.Gap) index = null;
     if (index === null) return;
     if (!entry.Events) {
-      session.heardAt = "AgeMs" in entry ? Date.now() - entry.AgeMs : Infinity;
+      // A server that is further behind does not make the copy older than it was.
+      session.heardAt = Math.max(session.heardAt, entry.currentAt ?? 0);
       continue;
     }
     noteTurns(entry);

@@ -1,5 +1,5 @@
 // The Servers view: do they agree, and who leads? One lane of time for each server.
-import { join, number, span } from "../format.js";
+import { clock, join, number, span } from "../format.js";
 import { html } from "../html.js";
 import { currentOrigin } from "../live/api.js";
 import { alarms, diagnosis, roleIn, samples, signOf } from "../live/servers.js";
@@ -12,6 +12,13 @@ const SPANS_MINUTES = [1, 2, 5];
 /** A sample says nothing about the time before this, when the tab was hidden. */
 const SAMPLE_REACH_MS = 8000;
 const DATE = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
+const LEGEND = {
+  leads: "leads",
+  follows: "follows",
+  leaderless: "no leader",
+  silent: "silent",
+  unknown: "unknown",
+};
 const SYNC_NOTE =
   "A disk sync makes a write durable. A disk is idle if it had none in the last ten seconds.";
 
@@ -19,7 +26,6 @@ export function ServersView() {
   const servers = samples.findLast((one) => one.servers.length)?.servers;
   if (!servers) return html`<${Blank} title="Asking the servers…" />`;
   const sample = samples.at(-1);
-  const isAnswered = sample.servers.length > 0;
   const end = sample.at;
   const minutes =
     SPANS_MINUTES.find((span) => end - span * 60_000 < samples[0].at) ??
@@ -42,7 +48,7 @@ export function ServersView() {
     <div class="stage alone">
       <header>
         <h1>${headline(sample)}</h1>
-        <p class="dim">${isAnswered ? diagnosis.Summary : "The page tries each server in turn."}</p>
+        <p class="dim">${summary(sample)}</p>
       </header>
       <div>
         <${WritesLane} sample=${sample} slices=${slices} />
@@ -55,18 +61,19 @@ export function ServersView() {
             <span>now</span>
           </p>
           <p class="legend">
-            ${["leads", "follows", "silent", "unknown"].map(
-              (role) => html`
+            ${Object.entries(LEGEND).map(
+              ([role, text]) => html`
                 <i class=${role} />
-                ${role}
+                ${text}
               `,
             )}
           </p>
         </div>
         <p class="faint">${SYNC_NOTE}</p>
       </div>
-      ${isAnswered && html`<${Links} names=${servers.map((one) => one.name)} />`}
-      <div>${isAnswered && diagnosis.Findings.map(findingRow)}</div>
+      <${Links} sample=${sample} />
+      <div>${sample.diagnosis?.Findings.map(findingRow)}</div>
+      <${RecentFaults} faults=${sample.recentFaults} />
       ${diagnosis.Servers && html`<${Members} />`}
       ${may.readServerLog() && log}
     </div>
@@ -77,8 +84,9 @@ const withTimeLeft = (text, { TimeLeft: left }) => (left ? `${text}, ${left} lef
 const stateOf = (fault) => withTimeLeft(fault.State, fault);
 
 /** A row for each sender and a column for each receiver, while a fault hits any link. */
-function Links({ names }) {
-  const faults = (diagnosis.Faults ?? []).filter((one) => one.Links.length);
+function Links({ sample }) {
+  const names = sample.servers.map((one) => one.name);
+  const faults = sample.faults.filter((one) => one.Links.length);
   if (!faults.length) return null;
   function cell(sender, receiver) {
     if (sender === receiver) return "";
@@ -108,8 +116,27 @@ function Links({ names }) {
   `;
 }
 
+const column = (title, look, cell) => ({ title, look, cell });
+
+/** The servers keep this list, so it also has the faults that no sample has met. */
+function RecentFaults({ faults }) {
+  if (!faults.length) return null;
+  const time = (text) => clock(Date.parse(text));
+  const columns = [
+    column("Recent fault", "name", (one) => html`<strong>${one.Server}</strong>`),
+    column("State", "prose", (one) => one.State),
+    column("Began", "prose", (one) => time(one.Began)),
+    column("Ended", "prose", (one) => (one.Ended ? time(one.Ended) : "not yet")),
+  ];
+  const keyOf = (one) => [one.Server, one.State, one.Began].join();
+  return html`
+    <div>
+      <${Table} label="Recent faults" columns=${columns} rows=${faults.toReversed()} keyOf=${keyOf} />
+    </div>
+  `;
+}
+
 function Members() {
-  const column = (title, look, cell) => ({ title, look, cell });
   const columns = [
     column("Server", "name", (one) => html`<strong>${one.Name}</strong>`),
     column("Address", "prose", (one) => one.HTTPAddress),
@@ -165,11 +192,28 @@ function findingRow(finding, position, all) {
   `;
 }
 
-function headline({ servers, leader }) {
+function headline(sample) {
+  const { servers, leader, faults } = sample;
   if (!servers.length) return "The server that this page asked does not answer";
-  if (alarms().length) return alarms()[0].Title;
+  // A server that the asked server cannot reach may have answered the page itself.
+  const isRefuted = (one) =>
+    one.Check === "server-away" &&
+    ["leads", "follows", "leaderless"].includes(roleIn(sample, one.Server));
+  const alarm = alarms(sample.diagnosis).find((one) => !isRefuted(one));
+  if (alarm) return alarm.Title;
+  const fault = faults.find((one) => one.TakesOut) ?? faults[0];
+  if (fault) return `${fault.Server} is ${stateOf(fault)}`;
+  if (!leader) return "No server says that it leads";
+  const stray = servers.find((one) => !["leads", "follows"].includes(one.role));
+  if (stray?.role === "leaderless") return `${stray.name} has no leader`;
+  if (stray) return `${stray.name} does not say that it follows`;
   if (servers.length === 1) return `${leader} is the only server`;
-  return `${leader} leads, and the others keep up`;
+  return `${leader} leads, and the others ${sample.diagnosis ? "keep up" : "follow"}`;
+}
+
+function summary({ servers, leader, diagnosis: found }) {
+  if (!servers.length) return "The page tries each server in turn.";
+  return found?.Summary ?? (leader ? `${leader} leads.` : "No leader is known.");
 }
 
 const extent = ({ from, to }) => ({ left: `${from}%`, width: `${to - from}%` });
@@ -196,7 +240,7 @@ function Lane({ name, note, faults = [], figures, children }) {
 
 function WritesLane({ sample, slices }) {
   const peak = Math.max(...slices.map((slice) => slice.sample.writes));
-  const column = (slice) => {
+  const bar = (slice) => {
     const height = `${(100 * slice.sample.writes) / Math.max(peak, 5)}%`;
     return html`<i class="column" style=${{ ...extent(slice), height }} />`;
   };
@@ -207,7 +251,7 @@ function WritesLane({ sample, slices }) {
   ];
   return html`
     <${Lane} name="Writes" note="entries a second" figures=${sample.leader ? figures : []}>
-      ${slices.map(column)}
+      ${slices.map(bar)}
     <//>
   `;
 }
@@ -221,14 +265,14 @@ function ServerLane({ server, sample, slices }) {
     else stretches.push({ role, from, to });
   }
   const role = roleIn(sample, server.name);
-  const isAsked = sample.servers.length > 0 && server.name === diagnosis.Server;
   const absence = server.faults.filter((one) => one.TakesOut).map(stateOf);
   const hindrances = server.faults.filter((one) => !one.TakesOut);
   const note = {
     leads: join(["leads", server.leaderTerm && `term ${server.leaderTerm}`]),
     follows: server.isVoter ? "follows" : "catches up, no vote yet",
     silent: html`<span class="is-down">${absence.join(" and ") || "does not answer"}</span>`,
-    unknown: isAsked ? "has no leader" : "unknown",
+    leaderless: html`<span class="is-down">has no leader</span>`,
+    unknown: "unknown",
   }[role];
   // A server that is cut off would be "0 entries behind" itself.
   const showsFigures = server.hasFigures && ["leads", "follows"].includes(role);

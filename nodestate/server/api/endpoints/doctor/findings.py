@@ -69,6 +69,7 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     is_voter: bool
     answers: bool
+    role: str = ""
     http_address: str = ""
     peer_address: str = ""
     release: str = UNKNOWN_RELEASE
@@ -275,6 +276,7 @@ def _shown(server: ServerFacts, facts: Facts) -> ServerShown:
     }
     return ServerShown(
         name=server.name,
+        role=server.role,
         http_address=server.http_address,
         peer_address=server.peer_address,
         release=server.release,

@@ -39,6 +39,7 @@ from nodestate.server.api.route import PRETTY, READS, REGION, Route, indexless_r
 from nodestate.server.calls.authorization import authorize
 from nodestate.server.calls.checkups import Checkup
 from nodestate.server.calls.open_keys import may_hand_out
+from nodestate.server.calls.own_health import own_role
 from nodestate.server.calls.permissions import (
     AGENT_READ,
     ANY_TOKEN,
@@ -214,6 +215,7 @@ async def _ask_servers(backend: HttpBackend) -> tuple[ServerFacts, ...]:
         name=name,
         is_voter=any(one.server_id == name and one.is_voter for one in members),
         answers=True,
+        role=own_role(backend),
         has_other_directory=bool(members)
         and all(one.has_other_directory for one in members if one.server_id == name),
         release=__version__,
@@ -265,6 +267,7 @@ async def _ask_peer(backend: HttpBackend, member: Member) -> ServerFacts:
         name=member.server_id,
         is_voter=member.is_voter,
         answers=gauges is not None,
+        role=checkup.role if checkup else "",
         has_other_directory=member.has_other_directory,
         is_too_old=member.is_too_old,
         release=member.release,

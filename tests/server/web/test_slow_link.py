@@ -1,0 +1,133 @@
+"""Tests that the web page waits for answers whose bytes keep coming, and says how old it is.
+
+The page's clock stands still unless a test moves it, and the test sends the bytes of one path.
+"""
+
+import json
+from datetime import UTC, datetime
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.server.web.driving import headline
+from tests.waiting import until
+
+START = datetime(2030, 1, 1, 12, tzinfo=UTC)
+STREAM, JOBS = "/v1/event/stream", "/v1/jobs"
+LIVE, OLD = "The one node is ready", "Last known: the one node is ready"
+# Like a real answer, one of `held` fails when its request is aborted.
+HOLD = """(path) => {
+  const send = fetch;
+  window.held = [];
+  window.fetch = async (url, options) => {
+    if (new URL(url, location).pathname !== path || options.method) return send(url, options);
+    const { signal } = options;
+    const start = (body) => {
+      held.push({ body, signal });
+      signal.addEventListener("abort", () => body.error(signal.reason));
+    };
+    return new Response(new ReadableStream({ start }));
+  };
+}"""
+
+
+@pytest.fixture
+def page(own_page, server):
+    server.add_node(Name="web1", External=True)
+    own_page.clock.install(time=START.timestamp() - 1)
+    own_page.clock.pause_at(START)
+    return own_page
+
+
+def open_holding(page, server, path):
+    page.add_init_script(f"({HOLD})({path!r})")
+    page.goto(server.url)
+    until(lambda: page.evaluate("held.length"))
+
+
+def send(page, text):
+    page.evaluate(
+        "(text) => held[0].body.enqueue(new TextEncoder().encode(text))", text
+    )
+
+
+def beat(page, **fields):
+    send(page, json.dumps({"AgeMs": 0} | fields) + "\n")
+
+
+def trickle(page, seconds, step_s=2):
+    for _ in range(seconds // step_s):
+        send(page, " ")
+        page.clock.run_for(step_s * 1000)
+
+
+def is_given_up(page):
+    return page.evaluate("held[0].signal.aborted")
+
+
+def confirm_probe(page):
+    """Leave it to the stream alone how old the page is: each probe says that all is well."""
+    page.add_init_script("""const unprobed = fetch;
+      window.fetch = async (url, options) =>
+        `${url}`.includes("/v1/status/leader") ? Response.json("x") : unprobed(url, options);""")
+
+
+def test_a_stream_is_silent_only_if_no_byte_comes(server, page):
+    confirm_probe(page)
+    open_holding(page, server, STREAM)
+    beat(page, CaughtUpMs=0)
+
+    trickle(page, 10)
+
+    assert not is_given_up(page)
+    expect(headline(page)).to_have_text(OLD)
+    beat(page, CaughtUpMs=10_000)
+    page.clock.run_for(1000)
+    expect(headline(page)).to_have_text(LIVE)
+    page.clock.run_for(3000)
+    assert is_given_up(page)
+
+
+def test_a_list_may_take_any_time_while_its_bytes_come(server, page):
+    open_holding(page, server, JOBS)
+    send(page, "[")
+    # The other lists are real, and must not be overtaken by the page's clock.
+    page.wait_for_load_state("networkidle")
+
+    trickle(page, 30, step_s=10)
+
+    assert not is_given_up(page)
+    page.clock.run_for(20_000)
+    assert is_given_up(page)
+
+
+@pytest.mark.parametrize(
+    "beats", [False, True], ids=["no_heartbeat", "late_heartbeats"]
+)
+def test_a_page_whose_stream_falls_behind_is_not_shown_as_live(server, page, beats):
+    confirm_probe(page)
+    open_holding(page, server, STREAM)
+
+    for second in range(5):
+        send(page, json.dumps({"Index": 0, "Events": []}) + "\n")
+        if beats:
+            beat(page, CaughtUpMs=100 * second)
+        page.clock.run_for(1000)
+
+    expect(headline(page)).to_have_text(OLD)
+
+
+def test_the_time_of_the_last_update_does_not_jump_back(server, page):
+    confirm_probe(page)
+    open_holding(page, server, STREAM)
+    beat(page, CaughtUpMs=0)
+    since = page.evaluate(
+        "import('/ui/assets/format.js').then((one) => one.clock(Date.now()))"
+    )
+
+    for second in range(2):
+        beat(page, AgeMs=60_000, CaughtUpMs=1000 * second)
+        page.clock.run_for(1000)
+    trickle(page, 2)
+
+    expect(page.get_by_role("alert")).to_contain_text(f"Not updated since {since}:")
