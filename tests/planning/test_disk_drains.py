@@ -779,6 +779,14 @@ def test_a_prestart_task_makes_an_allocation_the_holder():
     assert not cluster.rest().node.is_draining
 
 
+def test_a_node_with_the_data_that_has_just_returned_waits_for_the_silent_receiver():
+    cluster = Copying(machine(1)).lose(0).rest()
+    cluster.set_status(0, NodeStatus.READY).rest()
+
+    assert not cluster.lose(1).rest().after(29).live()
+    assert [home(one) for one in cluster.after(1).live()] == [0]
+
+
 def test_after_a_failed_copy_the_replacement_returns_to_its_data():
     cluster = Copying(machine(1)).drain(0).rest().stop_drain(0, mark_eligible=True)
 
