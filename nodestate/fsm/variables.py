@@ -43,7 +43,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.model.variable import RootKey, Variable, VariableKey, VariableLock
-from nodestate.model.versions import ROTATIONS_VERSION
+from nodestate.model.versions import OPEN_KEYS_VERSION, ROTATIONS_VERSION
 
 KEY_IS_ACTIVE: Final = "active root key cannot be deleted - call rotate first"
 KEY_IN_USE: Final = "the root key is in use by {} of the variables: {}"
@@ -302,7 +302,8 @@ def keep_rotation(state: State, restored: State, at_ns: int, index: int) -> None
         elif not key.used_until_time:
             restored.put(State.root_keys, replace(key, used_until_time=at_ns))
     added = _root_key_added(restored, active.key_id, active.create_time, index)
-    restored.put(State.root_keys, replace(added.root_key, is_open=active.is_open))
+    is_open = active.is_open if restored.version >= OPEN_KEYS_VERSION else None
+    restored.put(State.root_keys, replace(added.root_key, is_open=is_open))
 
 
 def keep_open_keys(
@@ -310,12 +311,13 @@ def keep_open_keys(
 ) -> None:
     """Mark the restored keys that were open before the restore, or are unsealed `in_file`.
 
-    A snapshot of the last release gets the marks too, though the state has that snapshot's version
-    until the leader raises it again.
+    A state of an older version gets no mark. Its snapshots would lose the mark, and a replica that
+    starts from one would differ from the others.
     """
+    if restored.version < OPEN_KEYS_VERSION:
+        return
     active = newest_root_key(state)
-    is_keyless = restored.version >= ROTATIONS_VERSION and not restored.root_keys
-    if active and active.is_open and is_keyless:
+    if active and active.is_open and not restored.root_keys:
         # The key stays in the servers' files, and would encrypt the next variable as if it were new.
         added = _root_key_added(restored, active.key_id, active.create_time, index)
         restored.put(State.root_keys, added.root_key)

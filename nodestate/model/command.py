@@ -1156,9 +1156,7 @@ class RotateRootKey(_Command, frozen=True, kw_only=True, tag="root_key.rotate"):
 
     key_id: str
     is_full: bool = False
-    is_for_open_keys: Annotated[bool, Since(OPEN_KEYS_VERSION, is_optional=True)] = (
-        False
-    )
+    is_for_open_keys: Annotated[bool, Since(OPEN_KEYS_VERSION)] = False
 
 
 class MarkOpenKeys(_Command, frozen=True, kw_only=True, tag="root_key.open"):

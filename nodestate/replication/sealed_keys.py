@@ -40,11 +40,15 @@ def rotates_open_keys(config: ServerConfig, state: State) -> bool:
 
 async def wait_for_rotation(view: StateView, config: ServerConfig) -> None:
     """If this server rotates open keys, wait until none would open a snapshot's variables."""
-    if not rotates_open_keys(config, view.state()):
-        return
+    if rotates_open_keys(config, view.state()):
+        await wait_while(view, open_keys_in_use)
+
+
+async def wait_while(view: StateView, holds: Callable[[State], object]) -> None:
+    """Wait while a rotation's condition `holds`, for at most `ROTATION_S_MAX`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(ROTATION_S_MAX):
-            while open_keys_in_use(view.state()):
+            while holds(view.state()):
                 next_index = view.applied_index() + 1
                 await view.wait_until_applied(next_index, deadline_s=ROTATION_S_MAX)
 

@@ -232,14 +232,21 @@ def test_two_servers_that_find_an_open_key_cause_one_rotation():
     assert log.apply(rotation_for_open_keys("second")).events == ()
 
 
-@pytest.mark.parametrize("version", [OPEN_KEYS_VERSION - 1, OPEN_KEYS_VERSION])
+def test_a_restored_state_gets_no_mark_that_its_snapshots_would_lose():
+    restore = restoring(Log(put_variable("db"), version=OPEN_KEYS_VERSION - 1).state)
+
+    log = Log(put_variable("db"), MARK, rotation_for_open_keys("new"), *restore)
+
+    assert [one.is_open for one in log.state.root_keys.values()] == [None, None]
+
+
 @pytest.mark.parametrize(
     "before", [[], [put_variable("db")]], ids=["no key", "no mark"]
 )
-def test_a_key_stays_open_after_a_restore_of_an_earlier_snapshot(before, version):
-    restore = restoring(Log(*before, version=version).state)
+def test_a_key_stays_open_after_a_restore_of_an_earlier_snapshot(before):
+    restore = restoring(Log(*before).state)
 
-    log = Log(put_variable("db"), MARK, *restore, raise_version(), put_variable("db"))
+    log = Log(put_variable("db"), MARK, *restore, put_variable("db"))
 
     assert needs_rotation(log.state)
 

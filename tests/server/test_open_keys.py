@@ -162,9 +162,9 @@ def late_rotation(monkeypatch):
             is_awaited.set()
         return keys
 
-    async def rotate_late(*arguments):
+    async def rotate_late(*arguments, **options):
         await is_awaited.wait()
-        await rotate(*arguments)
+        await rotate(*arguments, **options)
 
     monkeypatch.setattr(sealed_keys, "open_keys_in_use", in_use)
     monkeypatch.setattr(open_keys, "_rotate", rotate_late)
@@ -233,12 +233,14 @@ async def test_an_early_snapshot_does_not_open_a_later_sealed_one(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("version", [OPEN_KEYS_VERSION - 1, OPEN_KEYS_VERSION])
 async def test_the_keys_of_an_unsealed_file_are_rotated_where_it_is_loaded(
-    tmp_path, monkeypatch
+    tmp_path, monkeypatch, version
 ):
     path = tmp_path / "early.snap"
-    with monkeypatch.context() as patch:  # as the last release saves it, with no mark
-        patch.setattr(housekeeping, "LATEST_VERSION", OPEN_KEYS_VERSION - 1)
+    with monkeypatch.context() as patch:  # the file's own state has no mark
+        patch.setattr(housekeeping, "LATEST_VERSION", version)
+        patch.setattr(open_keys, "OPEN_KEYS_VERSION", version + 1)
         async with serving(tmp_path, {}) as config, Client(config.http) as client:
             await client.variables.put("db", {"password": "secret"})
             await save(client, path)

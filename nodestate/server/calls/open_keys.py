@@ -11,15 +11,15 @@ follower saves backups too. The new key has `is_open = False`. A server that sti
 settings marks that key only when it really hands the key out, so the servers do not take turns.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from nodestate.errors import NodestateError
 from nodestate.fsm.state import State
-from nodestate.fsm.variables import needs_rotation
+from nodestate.fsm.variables import needs_rotation, newest_root_key
 from nodestate.model.command import SERVER, Command, MarkOpenKeys, RotateRootKey
 from nodestate.model.versions import OPEN_KEYS_VERSION
-from nodestate.replication.sealed_keys import rotates_open_keys
+from nodestate.replication.sealed_keys import rotates_open_keys, wait_while
 from nodestate.server.calls.caller import Backend
 from nodestate.storage.encryption import Cipher
 from nodestate.watches.watch import table_key
@@ -47,6 +47,20 @@ async def note_open(backend: Backend, key_ids: Iterable[str]) -> None:
         await _propose(backend, _mark(backend, ids))
 
 
+async def after_old_restore(backend: Backend, key_ids: Collection[str]) -> None:
+    """Rotate if a restored state, too old for marks, uses a key that its file has unsealed.
+
+    Raises as a proposal does.
+    """
+    state = backend.view.state()
+    active = newest_root_key(state)
+    if active and active.key_id in key_ids and rotates_open_keys(backend.config, state):
+        await _rotate(backend, backend.keyring.create(), is_marked=False)
+        # No backup knows that it must wait, so the restore does.
+        old_id = active.key_id
+        await wait_while(backend.view, lambda x: x.variables_by_root_key.count(old_id))
+
+
 async def run(backend: Backend) -> None:
     """Loop for ever: mark the keys that this server may hand out, or rotate the open ones."""
     view, clock = backend.view, backend.clock
@@ -69,7 +83,7 @@ async def run(backend: Backend) -> None:
                 elif _must_rotate(backend):
                     if cipher is None or cipher.key_id in view.state().root_keys:
                         cipher = backend.keyring.create()
-                    await _rotate(backend, cipher)
+                    await _rotate(backend, cipher, is_marked=True)
             except NodestateError as error:
                 backend.logger.debug("open root keys not handled", error=str(error))
             await clock.sleep(RETRY_S)
@@ -92,7 +106,7 @@ def _mark(backend: Backend, key_ids: list[str]) -> MarkOpenKeys:
     return MarkOpenKeys(at_ns=at_ns, asked_by=SERVER, key_ids=tuple(key_ids))
 
 
-async def _rotate(backend: Backend, cipher: Cipher) -> None:
+async def _rotate(backend: Backend, cipher: Cipher, *, is_marked: bool) -> None:
     keyring, deadline_s = backend.keyring, backend.config.propose_timeout_s
     await keyring.store_on_majority([cipher], deadline_s)
     command = RotateRootKey(
@@ -100,7 +114,7 @@ async def _rotate(backend: Backend, cipher: Cipher) -> None:
         asked_by=SERVER,
         key_id=cipher.key_id,
         is_full=True,
-        is_for_open_keys=True,
+        is_for_open_keys=is_marked,
     )
     await _propose(backend, command)
     if cipher.key_id in backend.view.state().root_keys:

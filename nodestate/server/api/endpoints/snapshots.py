@@ -35,6 +35,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.outcome import Refused
 from nodestate.model.text import LONG_SHOWN_MAX, excerpt
+from nodestate.model.versions import OPEN_KEYS_VERSION
 from nodestate.planning.restores import disks_left_behind, repeated_batch_jobs
 from nodestate.replication.sealed_keys import (
     SnapshotWithKeys,
@@ -96,6 +97,10 @@ NOT_WANTED: Final = (
 KEYS_OPEN: Final = (
     "the snapshot has the keys of its variables, unsealed: "
     "to seal them, give the servers backup_public_keys"
+)
+STILL_OPEN: Final = (
+    "the snapshot has root keys unsealed, and they are in use again: "
+    "run 'nodestate operator root keyring rotate -full'"
 )
 NOT_MARKED: Final = (
     "not saved, since the cluster cannot record that its keys leave unsealed ({}): "
@@ -353,6 +358,11 @@ async def restore_snapshot(call: HttpCall) -> Reply:
             raise ProblemError(Problem(500, f"not restored: {error}")) from error
         finally:
             upload.close()
+    if uploaded.state.version < OPEN_KEYS_VERSION:
+        try:
+            await open_keys.after_old_restore(backend, ciphers_in(uploaded.open_keys))
+        except NodestateError:
+            call.warn(STILL_OPEN)  # the restore itself is done
     if not call.is_replayed:
         for text in filter(None, (foreign.text, unreadable.text, forgotten.text)):
             call.warn(text)
