@@ -24,9 +24,11 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     LOST,
+    MAY_LACK_WRITES,
     STARTS_EMPTY,
     TASK_EVENTS_MAX,
     TIMED_OUT,
+    UNKNOWN,
     Allocation,
     StopReason,
     total_cpu,
@@ -119,8 +121,9 @@ class InstanceJudge:
         self._last_rows: dict[tuple[str, str], set[str]] = defaultdict(set)
         """By instance, the rows after which nothing was written. Each start on an empty disk adds
         one."""
-        self._emptied: set[_Life] = set()
-        """The allocations that have started without their instance's rows, and have yet to say so."""
+        self._owed_events: dict[_Life, str] = {}
+        """The allocations that have started without their instance's last rows, each with the start
+        of the event that has yet to say so."""
         self._ordered: set[tuple[type, str]] = set()
         self._last_counts: dict[JobKey, int] = {}
         """The kinds of request that operators have made, each with the name of its node or job."""
@@ -163,7 +166,7 @@ class InstanceJudge:
             elif new is not old:
                 self._note_reconnect(life, old, live_ids)
                 self._check_ends(life)
-                self._check_told_empty(life)
+                self._check_told(life)
                 self._check_loss(life, old)
                 self._check_reboot(life, old)
                 if old.client_status != COMPLETE == new.client_status:
@@ -475,19 +478,32 @@ class InstanceJudge:
     def _check_rows(self, life: _Life, run: SimulatedRun) -> None:
         """Check that a process on a `migrate` disk goes on from the last row that was written.
 
-        It must never go on from an older copy, not even after a restore. If its disk is empty, an
-        event has to say so (`_check_told_empty`), unless the instance begins anew.
+        It must not go on from an older copy, not even after a restore. If its disk is empty, an
+        event has to say so (`_check_told`), unless the instance begins anew. An event must also say
+        so if the last rows are those of a predecessor whose start no server has heard of.
         """
         last_rows, found = self._last_rows[instance_of(life.record)], run.found_rows
         if found:
             is_moved = not found[-1].startswith(f"{life.host.machine.name}/")
             self._judge.counts["rows judged after a copy"] += is_moved
-            if found[-1] not in last_rows:
+            if found[-1] not in last_rows and self._follows_unheard_run(life):
+                self._owed_events[life] = MAY_LACK_WRITES
+            elif found[-1] not in last_rows:
                 life.host.blame(ROWS, f"{life} goes on from the old row {found[-1]}")
             last_rows.discard(found[-1])
         elif last_rows and not self._begins_anew(life):
-            self._emptied.add(life)
+            self._owed_events[life] = STARTS_EMPTY
         last_rows.add(run.row)
+
+    def _follows_unheard_run(self, life: _Life) -> bool:
+        """Say whether the last predecessor that ran fell silent before it reported its start."""
+        while previous := self._lives.get(life.record.previous_allocation):
+            if previous.host.runs(previous.record.id):
+                is_silent = previous.record.client_status in (LOST, UNKNOWN)
+                states = (previous.record.task_states or {}).values()
+                return is_silent and not any(one.started_at.ns for one in states)
+            life = previous
+        return False
 
     def _begins_anew(self, life: _Life) -> bool:
         """Say whether an allocation is due no row, although its instance has written some."""
@@ -508,21 +524,18 @@ class InstanceJudge:
             or self._is_no_replacement(life, chain)
         )
 
-    def _check_told_empty(self, life: _Life) -> None:
+    def _check_told(self, life: _Life) -> None:
         """Check that the first report of a start without the instance's rows has the event."""
         task = (life.record.task_states or {}).get(WRITER)
-        if life not in self._emptied or task is None or not task.started_at.ns:
+        if life not in self._owed_events or task is None or not task.started_at.ns:
             return
-        self._emptied.remove(life)
-        events = task.events or ()
-        if any(one.display_message.startswith(STARTS_EMPTY) for one in events):
-            self._judge.count("empty disks judged")
+        text, events = self._owed_events.pop(life), task.events or ()
+        if any(one.display_message.startswith(text) for one in events):
+            self._judge.counts["empty disks judged"] += text == STARTS_EMPTY
         elif len(events) < TASK_EVENTS_MAX and not life.host.may_lack_record(
             life.record.id
         ):
-            life.host.blame(
-                ROWS, f"{life} starts on an empty disk, and no event says so"
-            )
+            life.host.blame(ROWS, f"{life} lacks the last rows, and no event says so")
 
     def _chain_from_canary(self, life: _Life) -> list[_Life]:
         """Return a canary and its successors up to `life`.

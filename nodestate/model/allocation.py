@@ -66,6 +66,8 @@ TASK_LOST: Final = "The allocation was lost before the task was done"
 """With these two messages our agent fails healthy tasks, so that the servers replace the tasks."""
 STARTS_EMPTY: Final = "Starting with an empty disk: "
 """How our agent's task event begins if a `migrate` disk cannot come; the reason follows."""
+MAY_LACK_WRITES: Final = "The disk may lack the last writes: "
+"""How that event begins if a lost predecessor may have run on a copy of the disk."""
 FAILED_CHECK: Final = "healthcheck: "
 """How the reason of a restart by `check_restart` begins."""
 _ON_PURPOSE: Final = frozenset({"Killing", "Restart Signaled"})

@@ -457,6 +457,8 @@ class DiskPage(Record, frozen=True, kw_only=True):
     """With the code `handed_over`: the allocation that has copied the disk."""
     earlier_ids: tuple[str, ...] = ()
     """With the disk's last bytes: the allocations that the disk comes from, the latest first."""
+    unheard_id: str = ""
+    """A predecessor whose node fell silent before it reported a start, so that it may have run."""
 
 
 class NeededDisksAsked(Record, frozen=True, kw_only=True):

@@ -26,7 +26,7 @@ from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError, is_temporary
-from nodestate.model.allocation import STARTS_EMPTY
+from nodestate.model.allocation import MAY_LACK_WRITES, STARTS_EMPTY
 from nodestate.wire.disk_faults import (
     DELAYS,
     NO_DATA,
@@ -92,6 +92,7 @@ class Pages:
         self._fastest_s = math.inf
         self.earlier_ids: tuple[str, ...] = ()
         """The allocations that the disk comes from, once its last page is read."""
+        self.unheard_id = ""
 
     async def read(self, number: int) -> bytes:
         """Return an encoded page. `ValueError` and `NodestateError` mean that this try has failed."""
@@ -139,6 +140,7 @@ class Pages:
             if holder_id := self._copy_here(answer.taker_id):
                 raise _OnThisNodeError(holder_id)
             raise HandedOverError(answer.fault, answer.taker_id)
+        self.unheard_id = answer.unheard_id
         if answer.local_alloc_id:
             raise _OnThisNodeError(answer.local_alloc_id)
         if fault:
@@ -196,6 +198,11 @@ async def fetch_disk(
         try:
             note(recorder, await _try_once(writer, pages, take_over))
             recorder.put(replace(recorder.record, earlier_ids=pages.earlier_ids))
+            if pages.unheard_id:
+                lost = (
+                    f"allocation {pages.unheard_id[:8]} was lost, and may have started"
+                )
+                note(recorder, f"{MAY_LACK_WRITES}{lost}")
         except _NoDataError as error:
             note(recorder, f"{STARTS_EMPTY}{error}")
         except (NodestateError, OSError, ValueError, OverflowError) as error:

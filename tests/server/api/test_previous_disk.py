@@ -244,7 +244,7 @@ async def test_a_slice_is_asked_for_and_passed_on(api, agents):
 
     assert agents.body.items() >= {"Page": 2, "Offset": 6, "Limit": 3}.items()
     rest = {"Fault": "", "Code": "", "MayPass": False, "LocalAllocID": ""}
-    rest |= {"TakerID": "", "EarlierIDs": []}
+    rest |= {"TakerID": "", "EarlierIDs": [], "UnheardID": ""}
     assert answer.json == agents.reply | rest
 
 
@@ -255,6 +255,20 @@ async def test_a_replacement_is_told_if_the_disk_is_on_its_own_node(api, agents)
     await move(api, OTHER_ID, NODE_ID)
 
     assert (await ask(api, NODE_ID)).json["LocalAllocID"] == holder.id
+
+
+async def test_a_replacement_is_told_of_a_predecessor_that_may_have_run_unheard(
+    api, agents
+):
+    await run_and_move(api)
+    assert (await ask(api, OTHER_ID)).json["UnheardID"] == ""
+    lost = allocation_on(api, OTHER_ID)
+
+    await add_node(api, THIRD_ID, Attributes=COPYING)
+    await api.put(f"/v1/node/{OTHER_ID}/purge")
+    schedule(api)
+
+    assert (await ask(api, THIRD_ID)).json["UnheardID"] == lost.id
 
 
 async def is_needed(api):

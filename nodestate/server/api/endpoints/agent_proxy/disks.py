@@ -13,7 +13,7 @@ from nodestate.errors import NodestateError, RpcError
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.state import State
 from nodestate.jobspec.features import DISK_MIGRATION, features_of
-from nodestate.model.allocation import Allocation
+from nodestate.model.allocation import LOST, UNKNOWN, Allocation
 from nodestate.model.node import Node
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.disks import Heirs, awaited_tasks, disk_holders, disks_left_on
@@ -109,7 +109,12 @@ async def _ask_old_node(
         return DiskFault.OTHER.page(str(error), may_pass=True)
     except NodestateError, ConnectionError, TimeoutError:
         return _delay(backend, old, DiskFault.LATE)
-    return replace(page, local_alloc_id=old.id if old.node_key == own.node_key else "")
+    unheard_ids = (x.id for x in heirs[1:] if x.client_status in (LOST, UNKNOWN))
+    return replace(
+        page,
+        local_alloc_id=old.id if old.node_key == own.node_key else "",
+        unheard_id=next(unheard_ids, ""),
+    )
 
 
 def _delay(backend: Backend, old: Allocation, if_alive: DiskFault) -> DiskPage:
