@@ -62,10 +62,7 @@ export function ServersView() {
           </p>
           <p class="legend">
             ${Object.entries(LEGEND).map(
-              ([role, text]) => html`
-                <i class=${role} />
-                ${text}
-              `,
+              ([role, text]) => html`<span><i class=${role} />${text}</span>`,
             )}
           </p>
         </div>
