@@ -1,4 +1,4 @@
-"""Decides which failed allocations still matter: those of an instance that the job still wants.
+"""Decides which failures still matter: those of an instance or a version that the job still wants.
 
 `job status` calls this on what it has read, so it also works with Nomad's servers. The web page
 gets the same answer from `GET /v1/jobs/failures`.
@@ -16,7 +16,7 @@ from nodestate.model.allocation import (
     has_timed_out,
     was_cut_short,
 )
-from nodestate.model.deployment import has_deployments
+from nodestate.model.deployment import DEPLOYMENT_FAILED, Deployment, has_deployments
 from nodestate.model.job import Job
 from nodestate.model.order import CREATED
 from nodestate.model.steps import STEP_RECORDS, Steps, filtered, ordered
@@ -48,6 +48,16 @@ def has_failed(one: _Placed) -> bool:
     """Say whether an allocation has ended with its work undone, and not because it was replaced."""
     is_undone = one.client_status == FAILED or has_timed_out(one)
     return is_undone and (one.desired_status == RUN or was_cut_short(one))
+
+
+def is_current_failure(job: Job, latest: Deployment) -> bool:
+    """Say whether a job's latest deployment has failed, and that still matters.
+
+    It matters until the job changes. A stop and a rollback are changes too, and a version without
+    an update block gets no deployment that would take the failed one's place.
+    """
+    is_current = latest.job_version == job.version and not job.stop
+    return latest.status == DEPLOYMENT_FAILED and is_current
 
 
 def current_failures[T: _Placed](job: Job, allocations: Sequence[T]) -> Steps[list[T]]:

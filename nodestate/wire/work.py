@@ -76,7 +76,10 @@ class JobStub(Record, frozen=True, kw_only=True):
 
 
 class JobWritten(Record, frozen=True, kw_only=True):
-    """The result of changing a job; `EvalID` is empty without an evaluation."""
+    """The result of changing a job; `EvalID` is empty without an evaluation.
+
+    `Unstable` is included if the definition has failed before, or never became stable.
+    """
 
     eval_create_index: int = 0
     eval_id: str = ""
@@ -86,6 +89,7 @@ class JobWritten(Record, frozen=True, kw_only=True):
     last_contact: int = 0
     next_token: str = ""
     warnings: Annotated[str, MAY_BE_ABSENT] = ""
+    unstable: Annotated[str, MAY_BE_ABSENT] = ""
 
 
 class JobDeregistered(JobWritten, frozen=True, kw_only=True):
@@ -130,7 +134,10 @@ class JobValidated(Record, frozen=True, kw_only=True):
 
 
 class JobVersions(Record, frozen=True, kw_only=True):
-    """The retained versions of a job, the newest first; `Fallback` is included on request."""
+    """The retained versions of a job, the newest first.
+
+    On request, `Fallback` is included, and `Unstable`: by version, why not to roll it out.
+    """
 
     diffs: tuple[JobDiff, ...] | None = None
     index: int
@@ -139,6 +146,7 @@ class JobVersions(Record, frozen=True, kw_only=True):
     versions: tuple[Job, ...]
     next_token: str = ""
     fallback: Annotated[Fallback | None, MAY_BE_ABSENT] = None
+    unstable: Annotated[dict[str, str] | None, MAY_BE_ABSENT] = None
 
 
 class DesiredUpdates(Record, frozen=True, kw_only=True):
@@ -166,7 +174,8 @@ class PlanAnnotations(Record, frozen=True, kw_only=True):
 class JobPlanned(Record, frozen=True, kw_only=True):
     """The result of a dry run: what registering the job would do.
 
-    `rollout` is included if allocations would be replaced or a deployment created.
+    `rollout` is included if allocations would be replaced or a deployment created, and `Unstable`
+    as in `JobWritten`.
     """
 
     annotations: PlanAnnotations = PlanAnnotations()
@@ -182,6 +191,7 @@ class JobPlanned(Record, frozen=True, kw_only=True):
     next_periodic_launch: Timestamp = NO_TIME
     rollout: Annotated[dict[str, GroupRollout] | None, MAY_BE_ABSENT] = None
     warnings: str = ""
+    unstable: Annotated[str, MAY_BE_ABSENT] = ""
 
 
 class SubmissionSent(Record, frozen=True, kw_only=True):

@@ -1,12 +1,13 @@
-"""Tests that `job scale` and `job start` ask a person before they roll out an unstable version."""
+"""Tests that each command that rolls out a failed version says so, and which ones ask first."""
 
+import json
 from unittest.mock import AsyncMock
 
 import pytest
 
 from nodestate.client.work import Jobs
 from nodestate.errors import ResponseError
-from nodestate.model.stability import fallback_of
+from nodestate.model.stability import instability_of
 from tests.cli.conftest import Keyboard, run_at
 from tests.fakes import Terminal
 from tests.server.api.leading import running_site, service
@@ -134,7 +135,7 @@ async def test_only_a_lack_of_permission_to_read_the_deployment_is_passed_over(
 ):
     await fail(site, service("bad"))
     refusal = ResponseError(status, "no")
-    monkeypatch.setattr(Jobs, "deployment", AsyncMock(side_effect=refusal))
+    monkeypatch.setattr(Jobs, "deployments", AsyncMock(side_effect=refusal))
 
     ran = await at_terminal(site, "job scale -detach web 4")
 
@@ -172,6 +173,76 @@ async def test_the_change_stays_unstable_when_its_deployment_has_been_collected(
     await site.api.ask("DELETE", "/v1/job/web")
     state = site.api.replica.state()
 
-    fallback = fallback_of(state.history_of(state.job(("default", "web"))), None)
+    versions = state.history_of(state.job(("default", "web")))
 
-    assert fallback.warning == "The change after version 0 never became stable."
+    warning = instability_of(versions[0], versions, [])
+
+    assert warning == "The change after version 0 never became stable."
+
+
+@pytest.mark.parametrize(
+    ("line", "is_told"),
+    [
+        ("job start -detach web", True),
+        ("job start -json web", True),
+        ("job run -detach {bad}", True),
+        ("job plan {bad}", True),
+        ("job revert -detach web 0", True),
+        ("job scale -detach web 4", True),
+        ("job scale -detach web 0", False),
+        ("job run -detach {mended}", False),
+    ],
+)
+async def test_a_script_is_told_of_a_failed_first_version_and_goes_on(
+    tmp_path, line, is_told
+):
+    files = {name: tmp_path / f"{name}.json" for name in ("bad", "mended")}
+    for name, path in files.items():
+        path.write_text(json.dumps(service(name)))
+    async with running_site() as site:
+        await fail(site, service("bad"))
+        if "scale" not in line:
+            await site.api.ask("DELETE", "/v1/job/web")
+
+        ran = await site.serving(run_at(site.url, line.format(**files)))
+
+    is_plan = "plan" in line  # which exits with 1 if allocations would change
+    said = ran.out if is_plan else ran.err
+    assert ("The deployment of version 0 has failed." in said) == is_told
+    assert (ran.code, QUESTION in ran.out) == (is_plan, False)
+
+
+async def test_a_person_is_asked_even_if_there_is_no_version_to_go_back_to():
+    async with running_site() as site:
+        await fail(site, service("bad"))
+        await site.api.ask("DELETE", "/v1/job/web")
+
+        ran = await at_terminal(site, "job start -detach web")
+
+        assert (QUESTION in ran.out, "job revert" in ran.out) == (True, False)
+        assert version(site) == 1
+
+
+async def test_a_failed_deployment_is_past_after_a_change_without_deployments(site):
+    async def told():
+        listed = await site.api.get("/v1/jobs/failures?deployments=true")
+        ran = await site.serving(run_at(site.url, "job status web"))
+        return listed.json, "This failure is past" in ran.out
+
+    await fail(site, service("bad"))
+    assert await told() == ([(await site.deployment())["ID"]], False)
+    assert (await site.api.get("/v1/jobs/failures")).json == []
+
+    await site.api.put("/v1/jobs", {"Job": service("good", MaxParallel=0)})
+
+    assert await told() == ([], True)
+
+
+async def test_a_restart_warns_that_replacements_may_run_the_failed_version(site):
+    await fail(site, service("bad"))
+    await site.come_to_rest()
+
+    line = "job restart -yes -reschedule web"
+    ran = await site.serving(run_at(site.url, line))
+
+    assert ran.err.count("The deployment of version 1 has failed.") == 1

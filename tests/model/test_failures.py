@@ -3,7 +3,8 @@
 import pytest
 
 from nodestate.model.allocation import CUT_SHORT, TIMED_OUT, DeploymentStatus
-from nodestate.model.failures import current_failures
+from nodestate.model.deployment import Deployment
+from nodestate.model.failures import current_failures, is_current_failure
 from nodestate.model.job import JobType, UpdateStrategy
 from tests.build import allocation, group, job
 
@@ -55,3 +56,18 @@ def test_a_failure_matters_only_while_the_job_wants_its_instance(case):
     expected, of_job, *allocations = case
 
     assert matters(of_job, *allocations) == expected
+
+
+@pytest.mark.parametrize(
+    ("status", "of_job", "expected"),
+    [
+        ("failed", job(version=1), True),
+        ("failed", job(version=2), False),
+        ("failed", job(version=1, stop=True), False),
+        ("cancelled", job(version=1), False),
+    ],
+)
+def test_a_failed_deployment_matters_until_the_job_changes(status, of_job, expected):
+    latest = Deployment(job_version=1, status=status)
+
+    assert is_current_failure(of_job, latest) == expected

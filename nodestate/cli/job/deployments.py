@@ -39,7 +39,7 @@ from nodestate.model.deployment import (
     ROLLING_BACK,
     Deployment,
 )
-from nodestate.model.stability import fallback_of
+from nodestate.model.stability import fallback_of, instability_of
 from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
 from nodestate.wire.work import JobWritten
 
@@ -171,21 +171,26 @@ async def confirm_unstable_version(
     if session.args.yes or not session.console.is_interactive:
         return
     try:
-        deployment = await client.jobs.deployment(job_id)
+        deployments = await client.jobs.deployments(job_id)
         versions = (await client.jobs.versions(job_id)).versions
     except ResponseError as error:
         # A token for scaling need not be allowed to read the job. The write reports an unknown job.
         if error.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}:
             return
         raise
-    fallback = fallback_of(versions, deployment)
-    if fallback is None or not fallback.warning:
+    text = instability_of(versions[0], versions, deployments)
+    if not text:
         return
-    session.console.output(
-        f"{fallback.warning} To go back first: "
-        f"nodestate job revert {shell_quoted(job_id)} {fallback.version}"
-    )
+    if fallback := fallback_of(versions, text):
+        text += f" To go back first: nodestate job revert {shell_quoted(job_id)} {fallback.version}"
+    session.console.output(text)
     confirm(session, "roll out the unstable version", "Nothing was changed")
+
+
+def warn_of_unstable_version(session: Session, written: JobWritten) -> None:
+    """Repeat what the servers have against the written version; Nomad's servers say nothing."""
+    if written.unstable:
+        session.console.error(f"Warning: {written.unstable}")
 
 
 async def follow_change(session: Session, client: Client, written: JobWritten) -> int:

@@ -28,6 +28,7 @@ from nodestate.cli.job.deployments import (
     progress_of,
     promote,
     show_deployment,
+    warn_of_unstable_version,
 )
 from nodestate.cli.job.health import show_failures, show_services
 from nodestate.cli.job.shortages import node_shortage
@@ -62,9 +63,10 @@ from nodestate.client import Client, Read
 from nodestate.errors import NodestateError, RequestError, ResponseError
 from nodestate.formats.texts import FILE_BYTES_MAX
 from nodestate.model.allocation import RUNNING
-from nodestate.model.deployment import GroupRollout
+from nodestate.model.deployment import DEPLOYMENT_FAILED, GroupRollout
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import EVAL_CANCELED, EVAL_COMPLETE, Evaluation
+from nodestate.model.failures import is_current_failure
 from nodestate.model.job import DEFAULT_NAMESPACE, Job, JobSummary, JobType
 from nodestate.model.job_diff import (
     DiffType,
@@ -284,6 +286,7 @@ async def _run(session: Session, path: _JobFile) -> int:
             )
         with error_prefix("Error submitting job"):
             written = await _register(client, job, submission, args)
+        warn_of_unstable_version(session, written)
         if session.wrote_json(written):
             return 0
         if written.warnings:
@@ -466,6 +469,12 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
             if found.at_index is None:
                 progress = await progress_of(client, latest)
             show_deployment(session, progress)
+            if latest.status == DEPLOYMENT_FAILED and not is_current_failure(
+                job, latest
+            ):
+                console.output(
+                    f"\nThis failure is past: the job has version {job.version} now."
+                )
     console.heading("Allocations")
     console.output(allocation_table(session, allocations.value))
     is_now = found.at_index is None  # agents know only the present
@@ -780,6 +789,8 @@ def _plan_lines(
         yield f"- WARNING: New allocations would run nowhere. {failures}"
     else:
         yield "- All tasks successfully allocated."
+    if plan.unstable:
+        yield f"- WARNING: {plan.unstable}"
     if plan.next_periodic_launch.ns:
         at = launch_text(session, plan.next_periodic_launch)
         yield f"- If submitted now, next periodic launch would be at {at}."
@@ -915,6 +926,7 @@ def _whole_number(session: Session, name: str, text: str) -> int:
 async def _follow_unless_detached(
     session: Session, client: Client, written: JobWritten
 ) -> int:
+    warn_of_unstable_version(session, written)
     if session.wrote_json(written):
         return EXIT_OK
     if not written.eval_id:

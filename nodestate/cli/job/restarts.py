@@ -40,6 +40,7 @@ from nodestate.errors import (
 )
 from nodestate.jobspec.blocks import NOMAD, blocks_of
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, RUNNING
+from nodestate.model.failures import is_current_failure
 from nodestate.model.job import DEFAULT_UPDATE, Job, JobType, TaskGroup, UpdateStrategy
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 from nodestate.wire.work import Allocation
@@ -311,7 +312,10 @@ class _Restart:
         return ", ".join(parts)
 
     async def _check_job(self, total: int) -> None:
-        """Raise `CommandError` if the job is stopped, or if a deployment is changing it."""
+        """Raise `CommandError` if the job is stopped, or if a deployment is changing it.
+
+        Before the first batch, warn if replacements may run a version that has failed.
+        """
         jobs, id_ = self._client.jobs, self._job.id
         with error_prefix(f"{_DOING} ({self._summary(total)})"):
             job = await self._patiently(lambda: jobs.read(id_, _LATEST))
@@ -324,6 +328,12 @@ class _Restart:
                 f"{self._summary(total)}",
                 hint=f"'nodestate deployment status -monitor {deployment.id}' "
                 "waits for its end",
+            )
+        is_failed = deployment is not None and is_current_failure(job, deployment)
+        if is_failed and self._session.args.reschedule and not self._done:
+            self._session.console.error(
+                f"Warning: The deployment of version {job.version} has failed. "
+                "Replacements may run that version."
             )
 
     async def _patiently[T](

@@ -10,6 +10,7 @@ from nodestate.cli.job.deployments import (
     check_wait,
     confirm_unstable_version,
     follow_change,
+    warn_of_unstable_version,
 )
 from nodestate.cli.lookup import WHOLE_ID_FLAG, find_job_id
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
@@ -42,6 +43,7 @@ async def _start(session: Session, client: Client, job: str) -> int:
         )
     await confirm_unstable_version(session, client, job_id)
     written = await _register_unstopped(client, found)
+    warn_of_unstable_version(session, written)
     if session.wrote_json(written):
         return EXIT_OK
     if not written.eval_id:

@@ -499,7 +499,11 @@ def listed_part(job: Job) -> Job:
 
 
 def describe_job_write(
-    accepted: Accepted, applied_index: int, *, warnings: str = ABSENT
+    accepted: Accepted,
+    applied_index: int,
+    *,
+    warnings: str = ABSENT,
+    unstable: str = "",
 ) -> JobWritten:
     """Return the answer to a write of a job."""
     return JobWritten(
@@ -510,4 +514,5 @@ def describe_job_write(
         index=accepted.index or min(accepted.job_modify_index, applied_index),
         job_modify_index=accepted.job_modify_index,
         warnings=warnings,
+        unstable=unstable or ABSENT,
     )

@@ -74,7 +74,7 @@ NOMAD = {
     "evaluation.read": Parts("related"),
     "evaluations.count": Parts("prefix filter namespace"),
     "evaluations.delete": Parts("namespace EvalIDs Filter"),
-    "jobs.failures": IN_NAMESPACE,
+    "jobs.failures": Parts("namespace deployments"),
     "jobs.list": Parts(f"{PAGES} namespace meta"),
     "jobs.register": REGISTER,
     "job.register": REGISTER,

@@ -35,6 +35,7 @@ from nodestate.server.api.call import (
 )
 from nodestate.server.api.endpoints.jobs.paths import key_of, take_namesake
 from nodestate.server.api.endpoints.jobs.reads import read_job
+from nodestate.server.api.endpoints.jobs.stability import propose_version
 from nodestate.server.api.endpoints.jobs.writes import check_open
 from nodestate.server.api.replies import Reply
 from nodestate.server.api.route import (
@@ -120,11 +121,12 @@ async def scale_job(call: HttpCall) -> Reply:
         at_ns=call.backend.clock.now_ns(),
         seed=call.backend.ids.new_seed(),
     )
-    accepted = await call.propose(command)
+    accepted, unstable = await propose_version(call, key, command)
     written = describe_job_write(
         accepted,
         call.backend.view.applied_index(),
         warnings=warnings_text(call.warnings),
+        unstable=unstable if sent.count else "",  # a count of 0 starts nothing
     )
     return call.json(written, headers=index_line(accepted.index))
 

@@ -16,9 +16,9 @@ export function awaitsPromotion(deployment) {
   );
 }
 
-/** A few words for the list of jobs; none if there is nothing to watch. */
+/** A few words for the list of jobs, about what `deploymentOf` returns. */
 export function deploymentNote(deployment) {
-  if (!deployment || ["successful", "cancelled"].includes(deployment.Status)) return "";
+  if (!deployment) return "";
   if (deployment.Status !== "running") return `deployment ${deployment.Status}`;
   if (awaitsPromotion(deployment)) return "canaries wait to be promoted";
   const total = (field) => number(sum(groupsOf(deployment), (group) => group[field]));

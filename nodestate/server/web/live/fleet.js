@@ -1,5 +1,6 @@
 // The page's copy of the cluster's state. Records are cut down to what is drawn.
 import { hostPort, join, plural, some, sum } from "../format.js";
+import { isActive } from "./deployments.js";
 import { failureOf } from "./failures.js";
 
 const ENDED_ALLOCATIONS_MAX = 5000;
@@ -38,7 +39,7 @@ const endedIds = new Set();
 /** What `workOf` has counted for a job, until one of its allocations changes. */
 const workByJob = new Map();
 const jobsWithFailures = new Set();
-/** The failed allocations that still matter, as the servers say; unset if they cannot. */
+/** The failed allocations and deployments that still matter, as the servers say; unset if they cannot. */
 let failedIds = new Set();
 
 export function clearFleet() {
@@ -444,7 +445,16 @@ export function keepDeployment(raw) {
       known.CreateTime - raw.CreateTime) <= 0
   ) {
     fleet.deployments.set(jobKey(raw), raw);
+    if (raw.Status === "failed") jobsWithFailures.add(jobKey(raw));
+    recount(jobKey(raw));
   }
+}
+
+/** The job's deployment while there is something to tell: it is active, or its failure matters. */
+export function deploymentOf(job) {
+  const latest = fleet.deployments.get(job.key);
+  const isTold = latest?.Status === "failed" ? stillMatters(latest.ID) : isActive(latest);
+  return isTold ? latest : undefined;
 }
 
 /** Take from an evaluation how many allocations found no node, and why. */
@@ -546,6 +556,7 @@ function whereNodesAreReady() {
  * lists these and the ones that restart a task or are unhealthy, the newest first. A parent
  * has the work of its children, and the failures of its latest child. `outgoing` of the
  * running ones wait for a drain's copy, and for `doubled` of those the copy runs too.
+ * `canaries` counts those of the live and the failed ones, and `runningCanaries` those that run.
  */
 export function workOf(job) {
   if (job.spawns) {
@@ -567,6 +578,8 @@ function recount(key) {
   workByJob.delete(key);
   if (jobsWithFailures.has(key)) fleet.failuresVersion++;
 }
+
+const stillMatters = (id) => !failedIds || failedIds.has(id);
 
 export function keepFailedIds(ids) {
   failedIds = ids && new Set(ids);
@@ -590,7 +603,7 @@ function countWork(job) {
     // As `Health.NEVER_HEALTHY` on the server. Failing checks have their own box.
     const isNeverHealthy = one.isHealthy === false && !one.checks;
     if (isLive(one) && (one.failure || isNeverHealthy)) unhealthy.push(one);
-    if (isFailure(one) && (!failedIds || failedIds.has(one.id))) failures.push(one);
+    if (isFailure(one) && stillMatters(one.id)) failures.push(one);
   }
   const troubled = [...failures, ...unhealthy].sort(
     (a, b) => b.createIndex - a.createIndex || a.slot - b.slot || (a.id < b.id ? -1 : 1),
@@ -601,5 +614,15 @@ function countWork(job) {
   const moving = new Set(allocations.filter((x) => x.isOutgoing && runs(x)).map(slotOf));
   const isCopy = (one) => moving.has(one.name) && !one.isOutgoing && runs(one);
   const doubled = allocations.filter(isCopy).length;
-  return { ...work, failed: failures.length, troubled, outgoing: moving.size, doubled };
+  const live = allocations.filter((one) => one.isWanted && isLive(one));
+  const canaries = [...live, ...failures].filter((one) => one.isCanary);
+  return {
+    ...work,
+    failed: failures.length,
+    troubled,
+    outgoing: moving.size,
+    doubled,
+    canaries: canaries.length,
+    runningCanaries: canaries.filter((one) => one.status === "running").length,
+  };
 }

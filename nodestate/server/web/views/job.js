@@ -3,10 +3,10 @@ import { capitalize, join, number, plural, shortId, when } from "../format.js";
 import { html, useMemo } from "../html.js";
 import { lazy } from "../lazy.js";
 import { CURRENT, read } from "../live/api.js";
-import { isActive } from "../live/deployments.js";
 import {
   allocationsOf,
   childrenOf,
+  deploymentOf,
   failuresOf,
   fleet,
   isLive,
@@ -184,18 +184,14 @@ function sentence(job) {
 }
 
 function Summary({ job, record }) {
-  const deployment = fleet.deployments.get(job.key);
-  // A failed deployment matters until the job changes, which a rollback does too.
-  const isShown =
-    isActive(deployment) ||
-    (deployment?.Status === "failed" && deployment.JobVersion === record.Version);
+  const deployment = deploymentOf(job);
   const failing = useFailingServices(job.namespace).get(job.key);
   return html`
     ${failing && html`<a class="notice grave link" href=${jobLink(job.key, "services")}>${failingText(failing)}</a>`}
     ${record.UI && html`<${About} ui=${record.UI} />`}
     <${Failures} job=${job} />
     ${unplacedCount(job) > 0 && html`<${Unplaced} job=${job} record=${record} />`}
-    ${isShown && html`<${Deployment} key=${deployment.ID} deployment=${deployment} />`}
+    ${deployment && html`<${Deployment} key=${deployment.ID} deployment=${deployment} />`}
     <${TaskActions} job=${job} record=${record} />
     <${JobChecks} job=${job} record=${record} />
     <${job.spawns ? Children : Allocations} job=${job} record=${record} />

@@ -6,7 +6,7 @@ import { currentOrigin } from "../live/api.js";
 import { deploymentNote } from "../live/deployments.js";
 import {
   childrenOf,
-  fleet,
+  deploymentOf,
   listedJobs,
   typeOf,
   unplacedCount,
@@ -105,15 +105,16 @@ export function JobRows({ jobs }) {
 function JobRow({ job, failing }) {
   const work = workOf(job);
   const { starting, unknown, failed, complete, troubled, outgoing = 0, doubled = 0 } = work;
+  const { canaries = 0, runningCanaries = 0 } = work;
   const unplaced = unplacedCount(job);
-  // An outgoing allocation and its copy are one instance.
-  const running = work.running - doubled;
+  // An outgoing allocation and its copy are one instance, and a canary is not one yet.
+  const running = work.running - doubled - runningCanaries;
   const live = work.running + starting + unknown;
-  const wanted = Math.max(running, live + unplaced + failed - outgoing);
+  const wanted = Math.max(running, live + unplaced + failed - outgoing - canaries);
   const restarting = troubled.filter((one) => one.status === "pending").length;
   const note =
     (unplaced && `${number(unplaced)} without a place`) ||
-    deploymentNote(fleet.deployments.get(job.key)) ||
+    deploymentNote(deploymentOf(job)) ||
     join([
       job.spawns && plural(childrenOf(job).length, "child", "children"),
       failed && (job.spawns ? "the latest failed" : `${number(failed)} failed`),

@@ -3,6 +3,7 @@ import { byName, join, number, plural, some, when } from "../format.js";
 import { html, useEffect } from "../html.js";
 import { awaitsPromotion } from "../live/deployments.js";
 import {
+  deploymentOf,
   fleet,
   GROUPINGS,
   isAiling,
@@ -73,10 +74,11 @@ export function useFailingServices(namespace) {
   return Map.groupBy(record, (one) => `${one.JobID}@${one.Namespace}`);
 }
 
-/** For every view that shows what `workOf` says of failures. */
+/** For every view that shows what `workOf` or `deploymentOf` says of failures. */
 export function useCurrentFailures() {
   const path = may.readJobs() && fleet.failuresVersion > 0 && "/v1/jobs/failures";
-  const { record, error } = useRecord(path, { namespace: "*" }, fleet.failuresVersion);
+  const query = { namespace: "*", deployments: true };
+  const { record, error } = useRecord(path, query, fleet.failuresVersion);
   useEffect(() => {
     // A server of the previous release lacks the route. Every failure counts there.
     if (!record && error?.status !== 404) return;
@@ -225,8 +227,8 @@ function jobConcern(job, failing) {
   if (failed)
     return concern("down", `${number(failed)} failed`, cause ?? "not replaced yet");
   if (failing) return concern("down", failingText(failing));
-  const deployment = fleet.deployments.get(job.key);
-  if (!deployment || job.isStopped) return null;
+  const deployment = deploymentOf(job);
+  if (!deployment) return null;
   if (deployment.Status === "failed") {
     return concern("down", "deployment failed", deployment.StatusDescription);
   }

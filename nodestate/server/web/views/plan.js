@@ -84,6 +84,7 @@ export function Plan({ plan, base, isBusy, onKeep, onRun, onClose }) {
       onClose=${onClose}
     >
       ${consent && html`<label class="checkbox"><input type="checkbox" required />${consent}</label>`}
+      <${Unstable} warning=${answer.Unstable} />
     <//>
   `;
   return html`
@@ -113,6 +114,14 @@ export function Plan({ plan, base, isBusy, onKeep, onRun, onClose }) {
     }
   `;
 }
+
+/** For a form that rolls a version out: the servers' `warning`, which the user has to tick. */
+export const Unstable = ({ warning, note }) =>
+  warning &&
+  html`
+    <p class="is-down">${join([warning, note], " ")}</p>
+    <label class="checkbox"><input type="checkbox" required />Roll out the unstable version</label>
+  `;
 
 /** What the servers' `answer` to a plan means for the allocations of `job`. */
 export const Effects = ({ answer, job }) => html`

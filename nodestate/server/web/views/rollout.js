@@ -8,7 +8,7 @@ import { may } from "../live/session.js";
 import { ActionForm } from "./actions.js";
 import { Changes } from "./changes.js";
 import { Checkbox, Choice, useRecord, useTicks } from "./parts.js";
-import { Effects } from "./plan.js";
+import { Effects, Unstable } from "./plan.js";
 
 /** A plan costs the servers a run of the scheduler, so none is made for each key pressed. */
 const TYPING_MS = 150;
@@ -71,46 +71,47 @@ async function revert(write, job, record, version, counts, reason) {
   await writeUnlessChanged(write, `${job.path}/revert`, body, job.namespace, reason);
 }
 
-/**
- * Starting or scaling rolls out the current version, even if it never became stable. So the
- * servers' fallback is offered too. Returns `{version, picked, field}`: the version to run,
- * or null until the versions are read; the user's own pick; and the field for it.
- */
-function useVersionChoice(job, record) {
-  const [picked, setPicked] = useState();
-  const { record: kept, error } = useRecord(
+/** The job's versions, with the servers' `Fallback`, and by version why it is `Unstable`. */
+const useJudgedVersions = (job) =>
+  useRecord(
     `${job.path}/versions`,
     { namespace: job.namespace, fallback: true },
     [job.index, fleet.deployments.get(job.key)?.Status].join(),
   );
-  if (!kept) return { version: null, field: error && html`<p>${error.message}</p>` };
-  if (!kept.Fallback) return { version: record };
 
-  const stable = kept.Versions.find((one) => one.Version === kept.Fallback.Version);
-  const { Warning: warning } = kept.Fallback;
-  if (!mayRevert(job)) {
-    const field = html`
-      <p class="is-down">${warning} Your token may not go back to version ${stable.Version}.</p>
-      <label class="checkbox"><input type="checkbox" required />Roll out the unstable version</label>
-    `;
-    return { version: record, field: warning && field };
+/**
+ * Starting or scaling rolls out the current version, even if it has failed. So the servers'
+ * fallback is offered too. Returns `{version, picked, field}`: the version to run,
+ * or null until the versions are read; the user's own pick; and the field for it.
+ */
+function useVersionChoice(job, record, startsNothing = false) {
+  const [picked, setPicked] = useState();
+  const { record: kept, error } = useJudgedVersions(job);
+  if (!kept) return { version: null, field: error && html`<p>${error.message}</p>` };
+
+  const warning = kept.Unstable?.[kept.Versions[0].Version];
+  const earlier = kept.Versions.find((one) => one.Version === kept.Fallback?.Version);
+  if (!earlier || !mayRevert(job)) {
+    const note = earlier && `Your token may not go back to version ${earlier.Version}.`;
+    const field = !startsNothing && html`<${Unstable} warning=${warning} note=${note} />`;
+    return { version: record, field };
   }
   const labels = [
-    `${stable.Version}, stable`,
+    `${earlier.Version}, ${earlier.Stable ? "stable" : "earlier"}`,
     `${record.Version}, ${warning ? "unstable" : "current"}`,
   ];
-  const isStable = picked ?? Boolean(warning);
+  const goesBack = picked ?? Boolean(warning);
   const field = html`
     ${warning && html`<p class="is-down">${warning}</p>`}
     <${Choice}
       look="segments"
       label="Version"
       options=${labels}
-      value=${labels[isStable ? 0 : 1]}
+      value=${labels[goesBack ? 0 : 1]}
       onChoose=${(label) => setPicked(label === labels[0])}
     />
   `;
-  return { version: isStable ? stable : record, picked, field };
+  return { version: goesBack ? earlier : record, picked, field };
 }
 
 /**
@@ -220,7 +221,7 @@ export function ScaleForm({ job, record, onClose }) {
   const [name, setName] = useState(groups[0].Name);
   const [count, setCount] = useState(String(groups[0].Count));
   const group = groupIn(record, name);
-  const { version, picked, field } = useVersionChoice(job, record);
+  const { version, picked, field } = useVersionChoice(job, record, Number(count) === 0);
   const { counts: kept, dropped, boxes } = useKeptCounts(record, version, name);
   const counts = { ...kept, [name]: Number(count) };
   function choose(chosen) {
@@ -284,6 +285,7 @@ export function ScaleForm({ job, record, onClose }) {
 
 export function RevertForm({ job, record, earlier, onClose }) {
   const { counts, dropped, boxes } = useKeptCounts(record, earlier);
+  const { record: kept, error } = useJudgedVersions(job);
   const effect = [
     `The job goes back to the definition of version ${earlier.Version}.`,
     record.Stop && "It is stopped, and would start.",
@@ -291,7 +293,7 @@ export function RevertForm({ job, record, earlier, onClose }) {
   return html`
     <${PlannedForm}
       ...${{ job, record, counts, onClose }}
-      version=${earlier}
+      version=${kept || error ? earlier : null}
       choices=${JSON.stringify(dropped)}
       obstacle=${isFinishedChild(job) && `${job.name} has finished meanwhile.`}
       submit="Revert to version ${earlier.Version}"
@@ -300,6 +302,7 @@ export function RevertForm({ job, record, earlier, onClose }) {
       done="${job.name} goes back to version ${earlier.Version}."
     >
       <p>${join(effect, " ")}</p>
+      <${Unstable} warning=${kept?.Unstable?.[earlier.Version]} />
       ${boxes}
     <//>
   `;

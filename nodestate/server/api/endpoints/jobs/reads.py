@@ -25,13 +25,13 @@ from nodestate.jobspec.shown import shown_job
 from nodestate.languages.query.filters import compile_filter
 from nodestate.model.allocation import Allocation
 from nodestate.model.batch import DISPATCH_INFIX, PERIODIC_INFIX
-from nodestate.model.deployment import latest_of
+from nodestate.model.deployment import Deployment, latest_of
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.failures import current_failures, has_failed
+from nodestate.model.failures import current_failures, has_failed, is_current_failure
 from nodestate.model.job import Job, JobKey
 from nodestate.model.job_diff import JobDiff
 from nodestate.model.outcome import JOB_NOT_FOUND
-from nodestate.model.stability import fallback_of
+from nodestate.model.stability import fallback_of, instability_of
 from nodestate.model.steps import Steps, filtered
 from nodestate.model.text import NANOSECONDS, excerpt
 from nodestate.planning.job_diff import compare_jobs
@@ -174,9 +174,13 @@ async def list_job_versions(call: HttpCall) -> Reply:
         return text_reply(404, VERSIONS_NOT_FOUND, headers)
     index, versions = state.record_index(JOBS, job), tuple(state.history_of(job))
     shown = tuple(map(shown_job, versions))
-    fallback = None
+    fallback, unstable = None, {}
     if shows_fallback:
-        fallback = fallback_of(shown, latest_of(state.deployments_of(key)))
+        deployments = state.deployments_of(key)
+        for one in shown:
+            if reason := instability_of(one, shown, deployments):
+                unstable[str(one.version)] = reason
+        fallback = fallback_of(shown, unstable.get(str(job.version), ""))
     base = next((one for one in versions if str(one.version) == base_text), None)
     if base_text and base is None:
         raise RequestError(
@@ -195,6 +199,7 @@ async def list_job_versions(call: HttpCall) -> Reply:
         last_contact=round((status.last_contact_s or 0.0) * NANOSECONDS),
         versions=shown,
         fallback=fallback or ABSENT,
+        unstable=unstable or ABSENT,
     )
     return call.json(answer, headers=headers)
 
@@ -341,18 +346,24 @@ async def list_current_failures(call: HttpCall) -> Reply:
     """Answer `GET /v1/jobs/failures`."""
     options = await begin_read(call)
     namespace = request.read_namespace(call.query, may_be_all=True)
+    shows_deployments = request.read_flag(call.query, "deployments")
+    tables = [ALLOCATIONS, DEPLOYMENTS] if shows_deployments else [ALLOCATIONS]
     state, headers = await read(
         call,
         options,
-        lambda state: max(jobs_index(state), state.table_index(ALLOCATIONS)),
+        lambda state: max(jobs_index(state), *map(state.table_index, tables)),
         (JOBS,),
-        (ALLOCATIONS,),
+        *((table,) for table in tables),
     )
 
     def is_seen(one: str) -> bool:
         return namespace in {one, ALL_NAMESPACES} and call.may(READ_JOB, one)
 
     ids = await in_slices(_failed_ids(state, is_seen), call.backend.clock)
+    if shows_deployments:
+        ids += await in_slices(
+            _failed_deployment_ids(state, is_seen), call.backend.clock
+        )
     return call.json(ids, headers=headers)
 
 
@@ -367,6 +378,22 @@ def _failed_ids(state: State, is_seen: Callable[[str], bool]) -> Steps[list[str]
             found = yield from current_failures(job, _own_allocations(state, job))
             ids += (one.id for one in found)
     return ids
+
+
+def _failed_deployment_ids(
+    state: State, is_seen: Callable[[str], bool]
+) -> Steps[list[str]]:
+    def is_current(one: Deployment) -> bool:
+        job = state.job(one.job_key)
+        return (
+            job is not None
+            and is_current_failure(job, one)
+            and is_seen(job.namespace)
+            and one is state.latest_deployment(job.key)
+        )
+
+    found = yield from filtered(is_current, list(state.deployments.values()))
+    return sorted(one.id for one in found)
 
 
 def _job_filter(call: HttpCall) -> Callable[[JobRow], bool] | None:

@@ -90,6 +90,9 @@ ROUTES: Final = (
             "List the ids of failed allocations whose instances are still missing",
             list[str],
             NAMESPACES,
+            flag(
+                "deployments", "Add the failed deployments of versions that still run."
+            ),
         ),
     ),
     Route(
@@ -211,7 +214,7 @@ ROUTES: Final = (
             JobVersions,
             NAMESPACE,
             flag("diffs", "Add what each version changed."),
-            flag("fallback", "Add the stable version to go back to, if there is one."),
+            flag("fallback", "Add the version to go back to, and the unstable ones."),
             Parameter(
                 "diff_version",
                 "Add how each version differs from this one.",

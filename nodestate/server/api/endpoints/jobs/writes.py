@@ -76,6 +76,7 @@ from nodestate.server.api.endpoints.jobs.paths import (
     is_last_slash_escaped,
     key_of,
 )
+from nodestate.server.api.endpoints.jobs.stability import judge_of, propose_version
 from nodestate.server.api.endpoints.namespaces import creation_warning
 from nodestate.server.api.records import NO_SHUTDOWN_DELAY
 from nodestate.server.api.replies import Reply
@@ -160,12 +161,15 @@ async def register_job(call: HttpCall) -> Reply:
         at_ns=backend.clock.now_ns(),
         seed=backend.ids.new_seed(),
     )
-    accepted = await call.propose(command)
+    accepted, unstable = await propose_version(call, job.key, command)
     if accepted.written_ids:
         warning = creation_warning(call, job.namespace, is_created=True)
         submission = submission.with_warning(warning)
     written = describe_job_write(
-        accepted, call.backend.view.applied_index(), warnings=submission.warnings
+        accepted,
+        call.backend.view.applied_index(),
+        warnings=submission.warnings,
+        unstable=unstable,
     )
     return call.json(written, headers=index_line(written.index))
 
@@ -480,11 +484,12 @@ async def revert_job(call: HttpCall) -> Reply:
         at_ns=backend.clock.now_ns(),
         seed=backend.ids.new_seed(),
     )
-    accepted = await call.propose(command)
+    accepted, unstable = await propose_version(call, key, command)
     written = describe_job_write(
         accepted,
         call.backend.view.applied_index(),
         warnings=warnings_text(call.warnings),
+        unstable=unstable,
     )
     return call.json(written, headers=index_line(written.index))
 
@@ -536,6 +541,7 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
     state = backend.view.state()
     now_ns = backend.clock.now_ns()
     known = state.job(job.key)
+    unstable = "" if job.stop else judge_of(state, job.key)(job)
     roster = Roster(state, job.key)
     with JobViews().open(state, job.key) as view:
         work = dry_run(view, job, index, now_ns, roster, backend.node_order)
@@ -563,6 +569,7 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
         next_periodic_launch=launch.at,
         rollout=rollout or ABSENT,
         warnings=warnings,
+        unstable=unstable or ABSENT,
     )
     return call.json(planned, headers=index_line(known_index))
 
