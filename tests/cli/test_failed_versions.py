@@ -236,13 +236,3 @@ async def test_a_failed_deployment_is_past_after_a_change_without_deployments(si
     await site.api.put("/v1/jobs", {"Job": service("good", MaxParallel=0)})
 
     assert await told() == ([], True)
-
-
-async def test_a_restart_warns_that_replacements_may_run_the_failed_version(site):
-    await fail(site, service("bad"))
-    await site.come_to_rest()
-
-    line = "job restart -yes -reschedule web"
-    ran = await site.serving(run_at(site.url, line))
-
-    assert ran.err.count("The deployment of version 1 has failed.") == 1

@@ -663,6 +663,16 @@ async def test_reschedule_can_skip_the_shutdown_delay(site, flag):
     assert bool(stopped.desired_transition.no_shutdown_delay) == bool(flag)
 
 
+async def test_reschedule_warns_once_of_a_version_that_has_failed(site):
+    await site.deploy(service())
+    await site.api.put(f"/v1/deployment/fail/{await site.begin(service('2'))}", {})
+    await site.come_to_rest()
+
+    ran, _ = await replace_all(site)
+
+    assert ran.err.count("The deployment of version 1 has failed.") == 1
+
+
 async def test_reschedule_stops_at_a_replacement_without_room(site):
     await site.deploy(service(HealthyDeadline=20 * SECOND))
     (node,) = site.api.replica.state().nodes.values()

@@ -100,6 +100,7 @@ def test_scale_keeps_the_stable_version_and_revert_keeps_the_count(server, page)
     until(lambda: client.jobs.read("web").stable)
     click(page, "button", "Cancel")
     page.get_by_role("region", name="Version 1").get_by_text("Revert…").click()
+    page.get_by_label("Roll out the unstable version").check()
     submit(page, "Revert to version 1")
     assert command_and_count(client) == ("bad", 4)
 

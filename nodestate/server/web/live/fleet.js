@@ -41,12 +41,14 @@ const workByJob = new Map();
 const jobsWithFailures = new Set();
 /** The failed allocations and deployments that still matter, as the servers say; unset if they cannot. */
 let failedIds = new Set();
+/** Deployments that have just failed. They stay in sight until the servers were asked again. */
+const unjudgedIds = new Set();
 
 export function clearFleet() {
   const { nodes, allocations, jobs, deployments, unplaced } = fleet;
   for (const table of [nodes, allocations, jobs, deployments, unplaced]) table.clear();
   const indexes = [allocationsByNode, allocationsByJob, childrenByJob, endedIds, workByJob];
-  for (const index of [...indexes, jobsWithFailures]) index.clear();
+  for (const index of [...indexes, jobsWithFailures, unjudgedIds]) index.clear();
   fleet.copyVersion++;
   fleet.layoutVersion++;
   fleet.workVersion++;
@@ -445,7 +447,9 @@ export function keepDeployment(raw) {
       known.CreateTime - raw.CreateTime) <= 0
   ) {
     fleet.deployments.set(jobKey(raw), raw);
-    if (raw.Status === "failed") jobsWithFailures.add(jobKey(raw));
+    if (raw.Status !== "failed") return;
+    if (known?.ID === raw.ID && isActive(known)) unjudgedIds.add(raw.ID);
+    jobsWithFailures.add(jobKey(raw));
     recount(jobKey(raw));
   }
 }
@@ -579,9 +583,10 @@ function recount(key) {
   if (jobsWithFailures.has(key)) fleet.failuresVersion++;
 }
 
-const stillMatters = (id) => !failedIds || failedIds.has(id);
+const stillMatters = (id) => !failedIds || failedIds.has(id) || unjudgedIds.has(id);
 
-export function keepFailedIds(ids) {
+export function keepFailedIds(ids, isLatest) {
+  if (isLatest) unjudgedIds.clear();
   failedIds = ids && new Set(ids);
   for (const key of jobsWithFailures) workByJob.delete(key);
 }

@@ -78,11 +78,11 @@ export function useFailingServices(namespace) {
 export function useCurrentFailures() {
   const path = may.readJobs() && fleet.failuresVersion > 0 && "/v1/jobs/failures";
   const query = { namespace: "*", deployments: true };
-  const { record, error } = useRecord(path, query, fleet.failuresVersion);
+  const { record, error, isLatest } = useRecord(path, query, fleet.failuresVersion);
   useEffect(() => {
     // A server of the previous release lacks the route. Every failure counts there.
     if (!record && error?.status !== 404) return;
-    keepFailedIds(record);
+    keepFailedIds(record, isLatest);
     redrawSoon();
   }, [record, error]);
 }

@@ -21,6 +21,7 @@ const SQUARES_MAX = 24;
  * Read a record, and again whenever `version` has changed or the server failed.
  * `options` are those of `readUntil`. Returns `{record, error}`; without a path, neither.
  * `isOutdated` marks the answer to an earlier `query` or `options`, shown until the next comes.
+ * `isLatest` marks one that was asked for at the present `version`.
  * Unlike a blocking query it holds no connection open.
  */
 export function useRecord(path, query, version, options = {}) {
@@ -39,7 +40,7 @@ export function useRecord(path, query, version, options = {}) {
         const startedAt = performance.now();
         try {
           const record = await readUntil(signal, path, query, options);
-          if (!signal.aborted) setResult({ path, asked, record });
+          if (!signal.aborted) setResult({ path, asked, record, shown });
         } catch (error) {
           if (signal.aborted) return;
           if ([400, 403, 404, 413, 501].includes(error.status)) {
@@ -59,7 +60,9 @@ export function useRecord(path, query, version, options = {}) {
     keepCurrent();
     return () => unmounted.abort();
   }, [path, asked]);
-  return result.path === path ? { ...result, isOutdated: result.asked !== asked } : {};
+  if (result.path !== path) return {};
+  const isLatest = result.shown === wanted.current;
+  return { ...result, isOutdated: result.asked !== asked, isLatest };
 }
 
 /** The first reason why a job has no place. The job is read only to name its drivers. */
