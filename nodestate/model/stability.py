@@ -39,8 +39,7 @@ def instability_of(
     # Only a deployment makes a version stable, and one that is under way may still do so.
     if not (updates and alike) or any(one.is_active for one in own):
         return ""
-    failed = {one.job_version for one in own if one.status == DEPLOYMENT_FAILED}
-    reason = _verdict(versions, alike, failed)
+    reason = _verdict(versions, alike, own)
     # A canary runs beside older allocations, so a group that runs nothing gets none.
     current = versions[0]
     running = {
@@ -51,8 +50,17 @@ def instability_of(
     return reason
 
 
-def _verdict(versions: Sequence[Job], alike: set[int], failed: set[int]) -> str:
-    """Return what speaks against the definition that the versions `alike` share, or ""."""
+def _verdict(
+    versions: Sequence[Job], alike: set[int], own: Sequence[Deployment]
+) -> str:
+    """Return what speaks against the definition that the versions `alike` share, or "".
+
+    `own` are the deployments of those versions.
+    """
+    failed = {one.job_version for one in own if one.status == DEPLOYMENT_FAILED}
+    groups = [group for one in own for group in one.task_groups.values()]
+    # A new job that is stopped early is in no doubt, if its deployments show nothing wrong.
+    looked_well = bool(own) and not any(group.unhealthy_allocs for group in groups)
     failure = doubt = ""
     stable: int | None = None
     was_stable = False
@@ -68,7 +76,7 @@ def _verdict(versions: Sequence[Job], alike: set[int], failed: set[int]) -> str:
         # A stop cancels the deployment, and garbage collection removes it hours before the job.
         elif stable is not None:
             doubt = doubt or f"The change after version {stable} never became stable."
-        elif versions[0].stop and _runs_something(one):
+        elif versions[0].stop and _runs_something(one) and not looked_well:
             doubt = f"Version {one.version} never became stable."
     return failure or ("" if was_stable else doubt)
 

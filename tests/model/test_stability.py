@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.deployment import Deployment
+from nodestate.model.deployment import Deployment, DeploymentGroup
 from nodestate.model.job import JobType, UpdateStrategy
 from nodestate.model.stability import fallback_of, instability_of
 from tests.build import group, job
@@ -27,8 +27,10 @@ def past_of(story):
         flags = {"stable": "stable" in words, "stop": "stopped" in words}
         made = job("web", only, type=JobType.SYSTEM, meta={"is": name}, **flags)
         versions.insert(0, replace(made, version=number))
+        groups = {"g": DeploymentGroup(unhealthy_allocs=words.count("unhealthy"))}
         deployments += (
-            Deployment(job_version=number, status=one) for one in STATUSES & {*words}
+            Deployment(job_version=number, status=one, task_groups=groups)
+            for one in STATUSES & {*words}
         )
     return versions, deployments
 
@@ -39,6 +41,8 @@ CASES = [
     ("a failed, a stopped", 1, "The deployment of version 0 has failed.", None),
     ("a, a stopped", 1, "Version 0 never became stable.", None),
     ("a empty, a empty stopped", 1, "", None),
+    ("a cancelled, a stopped", 1, "", None),
+    ("a cancelled unhealthy, a stopped", 1, "Version 0 never became stable.", None),
     ("a", 0, "", None),
     ("a failed, a stopped, a running", 2, "", None),
     ("a failed, a stable, b stable", 0, "", None),
