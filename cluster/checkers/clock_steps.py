@@ -21,7 +21,7 @@ from nodestate.fsm.deployments import ProgressCounts
 from nodestate.fsm.disconnects import disconnect_of
 from nodestate.fsm.state import State
 from nodestate.model import command as commands
-from nodestate.model.allocation import LOST, Allocation
+from nodestate.model.allocation import LOST, Allocation, StopReason
 from nodestate.model.deployment import FAILED_DEADLINE
 from nodestate.model.event import AllocationChanged, NodeDrainUpdated, StateRestored
 from nodestate.model.holds import ELIGIBILITY, hold_of
@@ -370,5 +370,5 @@ def _may_return(state: State, one: Allocation) -> bool:
     node, job = state.node(one.node_key), state.job(one.job_key)
     if node is None or node.status is NodeStatus.DOWN or job is None or job.stop:
         return False
-    is_purged = one.job_create_index != job.create_index
-    return not (is_purged or one.is_migrating)
+    # A scale-down stops it whatever the time, and so does a purge before the job is run again.
+    return not (one.was_stopped_for(StopReason.NOT_NEEDED) or one.is_migrating)
