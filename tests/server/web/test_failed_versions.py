@@ -146,6 +146,12 @@ def test_no_view_shows_a_failed_deployment_after_a_rollback(server, page):
     visit(page, "/ui/jobs/web")
     expect(main(page)).to_contain_text("1 allocation runs")
     expect(main(page)).not_to_contain_text("Deployment of version 1")
+    allocations = server.client.jobs.allocations("web")
+    (running,) = (one for one in allocations if one.desired_status == "run")
+    visit(page, f"/ui/allocations/{running.id}")
+    click(page, "button", "Stop and replace…")
+    expect(main(page)).to_contain_text("a new one is placed on the same node.")
+    expect(main(page)).not_to_contain_text("has failed")
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,16 @@
 // Finds out what came of a write that got no answer, without sending that write again.
-import { currentOrigin, JSON_TYPE, probe, request, sleep, token, write } from "./api.js";
+import {
+  currentOrigin,
+  JSON_TYPE,
+  patience,
+  probe,
+  request,
+  sleep,
+  token,
+  write,
+} from "./api.js";
 
+const SETTLE_PATH = "/v1/idempotency-key/settle";
 const ASK_AGAIN_MS = 1000;
 /** Far less than the day for which the servers keep a key: a dropped key looks unused. */
 const ASKING_MS_MAX = 3600_000;
@@ -48,7 +58,12 @@ async function settle(key, secret) {
     if (token.get() !== secret || Date.now() > deadline) return null;
     if (!server?.isCurrent) continue;
     try {
-      return await (await request("/v1/idempotency-key/settle", {}, options)).json();
+      const response = await request(
+        SETTLE_PATH,
+        {},
+        { ...options, ...patience(SETTLE_PATH) },
+      );
+      return await response.json();
     } catch (error) {
       if (error.status >= 400 && error.status < 500 && error.status !== 429) return null;
     }

@@ -111,7 +111,10 @@ export async function startSampling(isWatched) {
     if (document.hidden || (isIdle && Date.now() - last.at < IDLE_SAMPLE_MS)) continue;
     diagnosing ??= readDiagnosis().finally(() => (diagnosing = null));
     const asking = (isWatched() ? origins : [currentOrigin()]).map(readStatus);
-    await Promise.race([Promise.allSettled([diagnosing, ...asking]), sleep(SAMPLE_WAIT_MS)]);
+    await Promise.race([
+      Promise.allSettled([diagnosing, ...asking]),
+      sleep(SAMPLE_WAIT_MS),
+    ]);
     samples.push(takeSample());
     if (samples.length > SAMPLES_MAX) samples.shift();
     redrawSoon();
@@ -220,7 +223,8 @@ function countWrites(servers) {
     (sample) => sample.leader && sample.commitIndex && sample.countedAt < membersAt,
   );
   const writes = before
-    ? Math.max(0, commitIndex - before.commitIndex) / ((membersAt - before.countedAt) / 1000)
+    ? Math.max(0, commitIndex - before.commitIndex) /
+      ((membersAt - before.countedAt) / 1000)
     : 0;
   return { commitIndex, countedAt: membersAt, writes };
 }

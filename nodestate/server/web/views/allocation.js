@@ -5,6 +5,7 @@ import { lazy } from "../lazy.js";
 import { tellAgent } from "../live/api.js";
 import {
   ALLOCATION_FIELDS,
+  deploymentOf,
   fleet,
   hasFailed,
   isLive,
@@ -18,6 +19,7 @@ import { AllocationChecks } from "./checks.js";
 import { Files } from "./files.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
 import { AllocationLogs } from "./logs.js";
+import { useCurrentFailures } from "./overview.js";
 import {
   AllocationList,
   Bar,
@@ -302,7 +304,10 @@ function SignalForm({ record, onClose }) {
 
 /** What takes the place of an allocation that is stopped. */
 function successorText(record) {
-  const deployment = fleet.deployments.get(toAllocation(record).jobKey);
+  const key = toAllocation(record).jobKey;
+  const latest = fleet.deployments.get(key);
+  // A failed deployment says what is placed only while its failure matters.
+  const deployment = latest?.Status === "failed" ? deploymentOf({ key }) : latest;
   const group = deployment?.TaskGroups?.[record.TaskGroup];
   const isFailed = deployment?.Status === "failed";
   if (isFailed && record.DeploymentStatus?.Canary) {
@@ -325,6 +330,7 @@ function successorText(record) {
 }
 
 function ReplaceForm({ record, onClose }) {
+  const isKnown = useCurrentFailures();
   const effect = successorText(record);
   const warning =
     record.ClientStatus === "unknown" &&
@@ -332,7 +338,7 @@ function ReplaceForm({ record, onClose }) {
   return html`
     <${ActionForm}
       submit="Stop ${record.Name}"
-      consent=${join([effect, warning])}
+      consent=${isKnown ? join([effect, warning]) : null}
       obstacle=${endedText(record)}
       reasonHint="it hangs"
       run=${(reason, write) => write(`/v1/allocation/${record.ID}/stop`, undefined, { reason })}

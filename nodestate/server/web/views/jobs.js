@@ -15,7 +15,12 @@ import {
 import { pause } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { editorLink, jobLink, route } from "../route.js";
-import { failingText, Overview, useCurrentFailures, useFailingServices } from "./overview.js";
+import {
+  failingText,
+  Overview,
+  useCurrentFailures,
+  useFailingServices,
+} from "./overview.js";
 import { Bar, Blank, Command, Filter, filterText, Paged, Sign } from "./parts.js";
 
 /** A shorter list needs no filter. */

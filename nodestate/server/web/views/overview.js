@@ -1,6 +1,6 @@
 // What stands beside a view while no record is open: what needs care, and what happens.
 import { byName, join, number, plural, some, when } from "../format.js";
-import { html, useEffect } from "../html.js";
+import { html, useEffect, useState } from "../html.js";
 import { awaitsPromotion } from "../live/deployments.js";
 import {
   deploymentOf,
@@ -74,8 +74,12 @@ export function useFailingServices(namespace) {
   return Map.groupBy(record, (one) => `${one.JobID}@${one.Namespace}`);
 }
 
-/** For every view that shows what `workOf` or `deploymentOf` says of failures. */
+/**
+ * For every view that shows what `workOf` or `deploymentOf` says of failures. Returns false
+ * while the servers' first answer is awaited.
+ */
 export function useCurrentFailures() {
+  const [isKept, setKept] = useState(false);
   const path = may.readJobs() && fleet.failuresVersion > 0 && "/v1/jobs/failures";
   const query = { namespace: "*", deployments: true };
   const { record, error, isLatest } = useRecord(path, query, fleet.failuresVersion);
@@ -83,8 +87,10 @@ export function useCurrentFailures() {
     // A server of the previous release lacks the route. Every failure counts there.
     if (!record && error?.status !== 404) return;
     keepFailedIds(record, isLatest);
+    setKept(true);
     redrawSoon();
   }, [record, error]);
+  return !path || isKept || Boolean(error);
 }
 
 export const failingText = (services) =>

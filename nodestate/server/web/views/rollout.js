@@ -3,7 +3,12 @@ import { join, number } from "../format.js";
 import { html, useEffect, useState } from "../html.js";
 import { isActive } from "../live/deployments.js";
 import { fleet, workOf } from "../live/fleet.js";
-import { JOB_CHANGED, planVersion, startJob, writeUnlessChanged } from "../live/jobfiles.js";
+import {
+  JOB_CHANGED,
+  planVersion,
+  startJob,
+  writeUnlessChanged,
+} from "../live/jobfiles.js";
 import { may } from "../live/session.js";
 import { ActionForm } from "./actions.js";
 import { Changes } from "./changes.js";

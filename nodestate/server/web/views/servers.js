@@ -52,9 +52,7 @@ export function ServersView() {
       </header>
       <div>
         <${WritesLane} sample=${sample} slices=${slices} />
-        ${servers.map(
-          (server) => html`<${ServerLane} ...${{ server, sample, slices }} />`,
-        )}
+        ${servers.map((server) => html`<${ServerLane} ...${{ server, sample, slices }} />`)}
         <div class="lane axis">
           <p>
             <span>${minutes} min ago</span>

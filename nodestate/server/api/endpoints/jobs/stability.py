@@ -17,8 +17,9 @@ def judge_of(state: State, key: JobKey) -> Callable[[Job], str]:
     Versions are compared as the API shows them, because a start registers what it has read.
     """
     known = state.job(key)
-    versions = [] if known is None else state.history_of(known)
-    deployments = state.deployments_of(key)
+    if known is None:
+        return lambda _: ""
+    versions, deployments = state.history_of(known), state.deployments_of(key)
     return lambda job: instability_of(
         shown_job(job), [*map(shown_job, versions)], deployments
     )
