@@ -15,7 +15,11 @@ from nodestate.agents.host import cleaning, disk_pages
 from nodestate.agents.host.disk_pages import Page, Piece
 from nodestate.agents.host.lending import LentDisks
 from nodestate.errors import ResponseError, RpcError
-from nodestate.model.allocation import DesiredTransition, failure_text
+from nodestate.model.allocation import (
+    MAY_LACK_WRITES,
+    DesiredTransition,
+    failure_text,
+)
 from nodestate.wire.disk_faults import NO_DATA, DiskFault
 from nodestate.wire.nodes import DiskPage
 from tests.agents.assigned import ALLOCATION_ID
@@ -267,6 +271,29 @@ async def test_a_disk_that_is_on_the_node_already_is_moved_and_not_copied(
     assert last_word(node).startswith(
         f"Took over the data of allocation {THIRD_ID[:8]}"
     )
+
+
+@pytest.mark.parametrize("local_id", ["", THIRD_ID], ids=["copied", "moved"])
+@virtual
+async def test_an_event_names_a_lost_predecessor_that_may_have_run(
+    node, tmp_path, local_id
+):
+    async def previous_disk(node_id, secret_id, allocation_id, number, **_):
+        return msgspec.structs.replace(
+            page(number), local_alloc_id=local_id, unheard_id=OTHER_ID
+        )
+
+    node.machine.folders.root = tmp_path
+    node.client.previous_disk = previous_disk
+    node.add("service", task(), id_=THIRD_ID, **MIGRATING)
+    await node.at(1)
+    node.update(THIRD_ID, desired_status="stop")
+    await node.at(2)
+    place(node)
+    await node.at(4)
+
+    assert node.status() == "running"
+    assert last_word(node).startswith(f"{MAY_LACK_WRITES}allocation {OTHER_ID[:8]}")
 
 
 @pytest.mark.slow
