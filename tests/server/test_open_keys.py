@@ -14,6 +14,7 @@ from nodestate.model.command import RotateRootKey
 from nodestate.model.versions import OPEN_KEYS_VERSION
 from nodestate.replication import sealed_keys
 from nodestate.replication.sealed_keys import ROTATION_S_MAX, wait_for_rotation
+from nodestate.server.api.endpoints.snapshots import STILL_OPEN
 from nodestate.server.calls import open_keys
 from nodestate.server.leader import housekeeping
 from nodestate.takeover.reading import read_snapshot
@@ -232,25 +233,51 @@ async def test_an_early_snapshot_does_not_open_a_later_sealed_one(tmp_path):
             await client.variables.read("db")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("version", [OPEN_KEYS_VERSION - 1, OPEN_KEYS_VERSION])
-async def test_the_keys_of_an_unsealed_file_are_rotated_where_it_is_loaded(
-    tmp_path, monkeypatch, version
-):
+async def unmarked_file(tmp_path, monkeypatch, version):
+    """Return a snapshot with its keys unsealed, whose state has this version and no mark."""
     path = tmp_path / "early.snap"
-    with monkeypatch.context() as patch:  # the file's own state has no mark
+    with monkeypatch.context() as patch:
         patch.setattr(housekeeping, "LATEST_VERSION", version)
         patch.setattr(open_keys, "OPEN_KEYS_VERSION", version + 1)
         async with serving(tmp_path, {}) as config, Client(config.http) as client:
             await client.variables.put("db", {"password": "secret"})
             await save(client, path)
+    return path
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [OPEN_KEYS_VERSION - 1, OPEN_KEYS_VERSION])
+async def test_the_keys_of_an_unsealed_file_are_rotated_once_where_it_is_loaded(
+    tmp_path, monkeypatch, version
+):
+    path = await unmarked_file(tmp_path, monkeypatch, version)
 
     assert open_keys_in_use(read_snapshot(path).state)
     async with serving(tmp_path / "b", SEALED) as config, Client(config.http) as client:
-        await client.operator.restore_snapshot(path, same_cluster=False)
+        for _ in range(2):  # the second request is replayed
+            await client.operator.restore_snapshot(
+                path, same_cluster=False, idempotency_key="once"
+            )
         await save(client, tmp_path / "sealed.snap")  # waits for the rotation
 
+        assert len(await client.variables.root_keys()) == 2
     assert not opens(path, tmp_path / "sealed.snap")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "is_warned"), [(NO_KEYS, True), (SEALED, False), ({}, False)], ids=str
+)
+async def test_a_restore_warns_of_an_unsealed_key_that_it_cannot_mark_or_rotate(
+    tmp_path, monkeypatch, settings, is_warned
+):
+    path = await unmarked_file(tmp_path, monkeypatch, OPEN_KEYS_VERSION - 1)
+
+    async with serving(tmp_path / "b", settings) as config:
+        url = f"http://{config.http}/v1/operator/snapshot?same_cluster=false"
+        async with aiohttp.request("PUT", url, data=path.read_bytes()) as reply:
+            assert reply.status == 200
+            assert any(STILL_OPEN in x for x in reply.headers.values()) is is_warned
 
 
 @pytest.mark.slow

@@ -359,10 +359,13 @@ async def restore_snapshot(call: HttpCall) -> Reply:
         finally:
             upload.close()
     if uploaded.state.version < OPEN_KEYS_VERSION:
-        try:
-            await open_keys.after_old_restore(backend, ciphers_in(uploaded.open_keys))
-        except NodestateError:
-            call.warn(STILL_OPEN)  # the restore itself is done
+        open_ids = ciphers_in(uploaded.open_keys)
+        with contextlib.suppress(NodestateError):  # the restore itself is done
+            await open_keys.after_old_restore(backend, open_ids)
+        is_open = may_write_with(backend.view.state(), open_ids)
+        if is_open and not open_keys.may_hand_out(backend):
+            # Without a mark, `doctor` cannot advise the rotation.
+            call.warn(STILL_OPEN)
     if not call.is_replayed:
         for text in filter(None, (foreign.text, unreadable.text, forgotten.text)):
             call.warn(text)
