@@ -311,8 +311,8 @@ def keep_open_keys(
 ) -> None:
     """Mark the restored keys that were open before the restore, or are unsealed `in_file`.
 
-    A state of an older version gets no mark. Its snapshots would lose the mark, and a replica that
-    starts from one would differ from the others.
+    A state of an older version gets no mark, since that version has no such field (`layout_of`).
+    The server that restores such a state rotates the key itself, or warns.
     """
     if restored.version < OPEN_KEYS_VERSION:
         return

@@ -232,7 +232,7 @@ def test_two_servers_that_find_an_open_key_cause_one_rotation():
     assert log.apply(rotation_for_open_keys("second")).events == ()
 
 
-def test_a_restored_state_gets_no_mark_that_its_snapshots_would_lose():
+def test_a_restored_state_gets_no_mark_that_its_version_lacks():
     restore = restoring(Log(put_variable("db"), version=OPEN_KEYS_VERSION - 1).state)
 
     log = Log(put_variable("db"), MARK, rotation_for_open_keys("new"), *restore)
