@@ -36,10 +36,11 @@ def search(
     preferred = (
         with_data.node_key if with_data and (disk.sticky or disk.migrate) else None
     )
-    # The rule holds for the node with the data too: `previous` may have started on its copy.
-    home = state.node(preferred) if preferred else None
-    if preferred and home and is_withheld and is_withheld(preferred, home):
-        preferred = None
+    if preferred and previous and preferred != previous.node_key:
+        # The rule holds for a node with an older copy too: `previous` may have started on its own.
+        home = state.node(preferred)
+        if home and is_withheld and is_withheld(preferred, home):
+            preferred = None
     penalised = failed_on(previous) if previous else frozenset()
 
     def choose(source: Node | None) -> Steps[Choice]:
