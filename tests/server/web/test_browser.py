@@ -684,7 +684,13 @@ def test_a_server_that_has_not_caught_up_shows_why_instead_of_an_empty_node_list
 
 
 def test_a_view_that_fails_to_load_offers_a_reload(server, page):
-    page.route("**/views/variables.js", lambda route: route.abort(), times=1)
+    # The page keeps trying by itself, so the module must fail until the reload.
+    loads = []
+    page.on("framenavigated", loads.append)
+    page.route(
+        "**/views/variables.js",
+        lambda route: route.abort() if len(loads) < 2 else route.continue_(),
+    )
     page.goto(f"{server.url}/ui/variables")
     expect(main(page)).to_contain_text("could not be loaded")
 
@@ -724,8 +730,7 @@ def test_a_refused_retry_does_not_claim_that_nothing_was_changed(server, page):
     click(page, "button", "Close to new work…")
     enter(page, "fan")
 
-    problem = details(page).get_by_role("alert").inner_text()
-    assert "Check whether it was done" in problem
+    expect(page.get_by_role("status")).to_contain_text("web1 takes no new work")
 
 
 # The page's copy of the state
