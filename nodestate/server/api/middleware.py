@@ -35,7 +35,7 @@ from nodestate.server.api.request import REPLAYED, parse_query
 from nodestate.server.api.route import Route
 from nodestate.server.api.routes import Match, RouteTable
 from nodestate.server.api.warnings import SCHEDULED_ROUTES, warn_of_pause, warning_lines
-from nodestate.server.api.web import WebPage
+from nodestate.server.api.web import APPLIED_LINE, PAGE_HEADER, WebPage
 from nodestate.server.calls.authorization import authorize
 from nodestate.server.calls.options import NO_QUERY, Query
 from nodestate.server.calls.problems import INTERNAL, problem_of
@@ -182,7 +182,7 @@ class Middleware:
             # Another cluster's index means nothing here, so the query must not block.
             call.query = {**call.query, "index": "0"}
         names_position = index_of and (route.may_block or route.name == "events")
-        applied_index = self._backend.view.applied_index() if names_position else 0
+        applied_index = self._backend.view.applied_index()
         try:
             reply = await self._answer(call, route)
         finally:
@@ -195,6 +195,8 @@ class Middleware:
             reply.headers += f"{CLUSTER_HEADER}: {cluster_id}\r\n".encode()
         if names_position and reply.status == 200:
             reply.headers += _position_line(call, reply, applied_index)
+        if PAGE_HEADER in headers:
+            reply.headers += APPLIED_LINE % applied_index
         return reply
 
     async def _send(self, call: HttpCall, reply: Reply) -> Sent:

@@ -28,6 +28,9 @@ ROOT: Final = "/ui/"
 ASSETS: Final = "/ui/assets/"
 INDEX: Final = "/ui/assets/index.html"
 PAGE_HEADER: Final = istr("X-Nodestate-Page")
+APPLIED_LINE: Final = b"X-Nodestate-Applied: %d\r\n"
+"""Tells the page the last entry that an answer is sure to have. Behind a proxy, the answer may be
+from a server that lags behind the server of the page's event stream."""
 """The page's script sends this header with every request. A form or a link cannot send it."""
 WITHOUT_PAGE_HEADER: Final = Problem(
     403, f"a write from the web page needs the header {PAGE_HEADER}"
@@ -57,7 +60,7 @@ _PREFLIGHT_HEADERS: Final = (
     b"Access-Control-Max-Age: 600\r\n"
 )
 _EXPOSED_HEADERS: Final = (
-    b"Access-Control-Expose-Headers: "
+    b"Access-Control-Expose-Headers: X-Nodestate-Applied, "
     b"X-Nodestate-Outcome, X-Nomad-Index, X-Nomad-LastContact, X-Nomad-NextToken\r\n"
     b"Vary: Origin\r\n"
 )

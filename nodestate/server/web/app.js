@@ -128,9 +128,11 @@ function Notice() {
   }
   const lacksJobs =
     session.phase === "live" && route.section === "clients" && !may.readJobs();
+  // Behind a proxy, the diagnosis may be from another server than the one that was probed.
+  const leaderless = (!diagnosis.Leader && diagnosis.Server) || "a server";
   const text =
     (isLeaderless() &&
-      `What you see may be old: ${diagnosis.Server ?? "this server"} has no leader. The page looks for a server that has one.`) ||
+      `What you see may be old: ${leaderless} has no leader. The page looks for a server that has one.`) ||
     (pause() && `${pause().Title}. To end it: ${pause().Command}`) ||
     (lacksJobs && "Your token may not read jobs: what runs on the nodes is not shown.");
   return text && html`<p class="notice">${text}</p>`;

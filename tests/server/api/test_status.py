@@ -371,6 +371,16 @@ async def test_a_server_and_its_diagnosis_tell_the_same_role(api, changes, role)
     assert shown["Role"] == role
 
 
+@pytest.mark.parametrize("path", ["/v1/nodes", "/v1/job/missing"])
+async def test_only_the_page_is_told_the_last_entry_that_an_answer_has(api, path):
+    index = (await api.register()).index
+
+    to_page = await api.ask("GET", path, None, {"X-Nodestate-Page": "1"})
+
+    assert to_page.headers["x-nodestate-applied"] == str(index)
+    assert "x-nodestate-applied" not in (await api.get(path)).headers
+
+
 async def test_any_server_collects_the_metrics_of_the_reachable_servers(api):
     api.leadership.addresses += (
         ServerAddress("server2", "127.0.0.1:5647", "127.0.0.1:5646"),

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.local.running import DONE_S, NODESTATE, running_up
-from tests.server.web.driving import assert_accessible, headline
+from tests.server.web.driving import PHONE, assert_accessible, headline
 from tests.waiting import until
 
 NAMES = ("server1", "server2", "server3")
@@ -46,6 +46,32 @@ def test_a_server_that_answers_but_has_no_leader_does_not_follow(server, page):
     expect(notes(page)).to_contain_text(["leads", "follows", "has no leader"])
 
 
+def test_a_server_keeps_its_role_while_a_cut_link_hides_it(server, page):
+    link = {"Sender": "server1", "Receiver": "server3", "Cut": True}
+    cut = {"Server": "server1", "State": "unable to send to server3", "Links": [link]}
+    pretend_three(page, "leader", "follower", "no leader")["Faults"] = [cut]
+    page.goto(f"{server.url}/ui/servers")
+    expect(notes(page).last).to_have_text("has no leader")
+
+    # A proxy now asks a server that does not hear server3. The other role shows that it was asked.
+    pretend_three(page, "leader", "no leader", "")["Faults"] = [cut]
+
+    expect(notes(page).nth(-2)).to_have_text("has no leader")
+    assert notes(page).last.text_content() == "has no leader"
+
+
+def test_the_notice_does_not_name_a_server_that_has_a_leader(server, page):
+    diagnosis = {"Server": "server1", "Leader": "server1", "Findings": []}
+    pretend_three(page, "leader", "follower", "no leader")
+    page.route("**/v1/status/doctor*", lambda route: route.fulfill(json=diagnosis))
+    page.route("**/v1/status/leader*", lambda route: route.fulfill(body='""'))
+
+    page.goto(f"{server.url}/ui/servers")
+
+    expect(notes(page)).to_contain_text(["leads"])
+    expect(page.get_by_role("alert")).to_contain_text("a server has no leader")
+
+
 def test_a_pause_is_named_while_the_diagnosis_waits_and_stays_listed(server, page):
     status = pretend_three(page, "leader", "follower", "follower")
     page.goto(f"{server.url}/ui/servers")
@@ -65,6 +91,9 @@ def test_a_pause_is_named_while_the_diagnosis_waits_and_stays_listed(server, pag
 
     expect(recent_faults(page)).to_have_text([re.compile(r"paused.*:01.*:04")])
     expect(headline(page)).not_to_contain_text("paused")
+    page.set_viewport_size(PHONE)
+    began = recent_faults(page).locator("td").nth(2)
+    expect(began).to_have_css("white-space", "nowrap", timeout=1000)
     assert_accessible(page)
 
     pretend_three(page, "leader", "follower", "follower")

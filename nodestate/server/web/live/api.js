@@ -108,9 +108,11 @@ function watchSilence() {
 /**
  * Send one request, and return the answer's headers and body once its head is there. It is given
  * up if the head takes `headMs`, or if no byte of the body comes for `silenceMs`.
+ * `onApplied` gets the index of the last entry that the answer is sure to have, also of a refusal.
  */
 export async function request(path, query = {}, options = {}) {
-  const { headers, signal, silenceMs = Infinity, headMs = silenceMs, ...others } = options;
+  const { silenceMs = Infinity, headMs = silenceMs, ...rest } = options;
+  const { headers, signal, onApplied, ...others } = rest;
   const asked = server;
   const url = new URL(path, currentOrigin());
   for (const [name, values] of Object.entries(query)) {
@@ -135,6 +137,7 @@ export async function request(path, query = {}, options = {}) {
     throw new ApiError(0, "The server does not answer.");
   }
   silence.allow(silenceMs);
+  onApplied?.(Number(response.headers.get("X-Nodestate-Applied") ?? Infinity));
   const watched = new TransformStream({
     transform(bytes, controller) {
       asked.byteAt = Date.now();
@@ -165,28 +168,31 @@ export async function read(path, query, options = patience(path)) {
 }
 
 /** Read until `signal` aborts. A question that needs a `body` is sent with PUT. */
-export async function readUntil(signal, path, query, { body, isText }) {
+export async function readUntil(signal, path, query, { body, isText, onApplied }) {
   const options = {
     ...patience(path, signal),
+    onApplied,
     ...(body && { method: "PUT", headers: JSON_TYPE, body: JSON.stringify(body) }),
   };
   const response = await request(path, { stale: "", ...query }, options);
   return isText ? response.text() : response.json();
 }
 
-/** Read one page until a signal aborts: `{record, index, next}`. */
+/** Read one page until a signal aborts: `{record, index, next, applied}`. */
 export async function readPage(path, query, ...signals) {
-  const options = patience(path, ...signals);
+  let applied;
+  const options = { ...patience(path, ...signals), onApplied: (index) => (applied = index) };
   const response = await request(path, { stale: "", ...query }, options);
   return {
     record: await response.json(),
     index: Number(response.headers.get("X-Nomad-Index")),
     next: response.headers.get("X-Nomad-NextToken"),
+    applied,
   };
 }
 
 /** Read a whole list, a page at a time so that no single answer stalls the browser. */
-export async function readList(path, query, convert = (raw) => raw) {
+export async function readList(path, query, convert = (raw) => raw, onApplied) {
   const records = [];
   let next = "";
   do {
@@ -195,6 +201,7 @@ export async function readList(path, query, convert = (raw) => raw) {
       next_token: next,
       ...query,
     });
+    onApplied?.(page.applied);
     records.push(...page.record.map(convert));
     next = page.next; // opaque: the server unescapes it
   } while (next);

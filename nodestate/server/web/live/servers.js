@@ -24,6 +24,8 @@ const IDLE_SAMPLE_MS = 5000;
 const SAMPLE_WAIT_MS = 400;
 /** Longer than from one sample to the next. */
 const STATUS_KEPT_MS = 2500;
+/** While a link is cut, a proxy may for this long ask only servers that do not hear each other. */
+const ROLE_KEPT_MS = 10_000;
 const DIAGNOSIS_MS_MAX = 5000;
 const SAMPLES_MAX = 300;
 const PROBE_MS = 1000;
@@ -45,6 +47,8 @@ const ROLES = {
 export const samples = [];
 /** By name, what each server has last said of itself, and when that came. */
 const statuses = new Map();
+/** By name, the last role that was reported of each server, directly or in the diagnosis. */
+const lastRoles = new Map();
 /** The members with their metrics, which are read together with the diagnosis. */
 let members = [];
 let membersAt = 0;
@@ -56,8 +60,11 @@ let probedAt = Date.now();
 /** A hidden tab does not probe, so its server gets time to answer when the tab returns. */
 let shownAt = Date.now();
 
-/** Behind a proxy, the probes and the stream may reach different servers: both must confirm. */
-export const confirmedAt = () => Math.min(probedAt, session.heardAt);
+/** For each shown record that may lack a change, `{index, at}`: up to which entry, and since when. */
+export const lags = new Map();
+/** Behind a proxy, the probes, the stream and the reads may reach different servers. */
+export const confirmedAt = () =>
+  Math.min(probedAt, session.heardAt, ...[...lags.values()].map((one) => one.at));
 export const isLeaderless = () => !hasLeader;
 export const isCutOff = () =>
   session.lostAt > 0 && Date.now() - session.lostAt > LOST_NOTICE_MS;
@@ -156,8 +163,14 @@ function takeSample() {
     .filter((one) => at - one.at < STATUS_KEPT_MS)
     .sort((a, b) => b.at - a.at);
   // What the page was told itself comes first, and of that the newest.
-  const reports = [...heard, ...((isDiagnosed && diagnosis.Servers) || [])];
+  const diagnosed = (isDiagnosed && diagnosis.Servers) || [];
+  const reports = [...heard, ...diagnosed].filter((one) => one.Role);
   const { Faults: faults = [] } = heard[0] ?? (isDiagnosed ? diagnosis : {});
+  for (const { Name, Role } of reports.toReversed()) lastRoles.set(Name, { Name, Role, at });
+  // Silence over a cut link says nothing about a server.
+  if (faults.some((one) => !one.TakesOut && one.Links.some((link) => link.Cut))) {
+    reports.push(...lastRoles.values().filter((one) => at - one.at < ROLE_KEPT_MS));
+  }
   const isOut = (name) => faults.some((one) => one.Server === name && one.TakesOut);
   const saidBy = (name) => ROLES[reports.find((one) => one.Name === name)?.Role];
   const leader = reports

@@ -86,6 +86,7 @@ export const may = {
 
 /** The last entry that the copy has; null when the lists have to be read. */
 let index = null;
+export const copiedIndex = () => index ?? 0;
 let secret = token.get();
 let running = new AbortController();
 let readingTurns = new AbortController();
@@ -219,16 +220,6 @@ function topics(...ofJobs) {
   ];
 }
 
-/** Read a list; one that the token may not read is empty. */
-async function readAllowed(path, query, convert) {
-  try {
-    return await readList(path, query, convert);
-  } catch (error) {
-    if (error.status === 403) return [];
-    throw error;
-  }
-}
-
 /** Only its tasks tell an allocation that waits for a restart from one that starts. */
 async function readRestarts(allocations) {
   const pending = allocations.filter((one) => one.status === "pending");
@@ -250,6 +241,15 @@ async function load(signal) {
     { ...ALL, stale: "", topic: topics() },
     { method: "HEAD", ...patience("/v1/event/stream") },
   );
+  // Behind a proxy, a list may come from a server that lags: the stream starts at the oldest.
+  let oldest = Number(head.headers.get("X-Nomad-Index"));
+  const onApplied = (applied) => (oldest = Math.min(oldest, applied));
+  // A list that the token may not read is empty.
+  const readAllowed = (path, query, convert) =>
+    readList(path, query, convert, onApplied).catch((error) => {
+      if (error.status === 403) return [];
+      throw error;
+    });
   const [nodes, allocations, jobs, deployments, failures] = await Promise.all([
     readNodes(store.NODE_FIELDS, (query) => readAllowed("/v1/nodes", query)),
     readAllowed(
@@ -273,7 +273,7 @@ async function load(signal) {
   failures
     .sort((a, b) => a.ModifyIndex - b.ModifyIndex || a.ModifyTime - b.ModifyTime)
     .forEach(store.keepFailures);
-  index = Number(head.headers.get("X-Nomad-Index"));
+  index = oldest;
   Object.assign(session, { phase: "live", heardAt: Date.now() });
   redrawSoon();
   clearPast();
@@ -365,7 +365,8 @@ async function refresh() {
 async function dropRemovedJobs() {
   const known = [...fleet.jobs.values()];
   if (!known.length) return;
-  const listed = new Set(await readList("/v1/jobs", ALL, store.jobKey));
+  // A server that lags would not list a new job.
+  const listed = new Set(await readList("/v1/jobs", { ...ALL, ...CURRENT }, store.jobKey));
   for (const job of known) {
     if (!listed.has(job.key) && fleet.jobs.get(job.key) === job) store.dropJob(job.key);
   }

@@ -10,6 +10,8 @@ import {
   MISSING_DRIVERS,
   whyUnplaced,
 } from "../live/fleet.js";
+import { lags } from "../live/servers.js";
+import { copiedIndex } from "../live/session.js";
 import { SIGNS } from "../map/paint.js";
 import { allocationLink, route, setParams } from "../route.js";
 
@@ -19,6 +21,8 @@ const SQUARES_MAX = 24;
 
 /**
  * Read a record, and again whenever `version` has changed or the server failed.
+ * Behind a proxy, the server may lack entries that the page's copy has. The record is then read
+ * again too, and counts in `lags` until an answer has those entries.
  * `options` are those of `readUntil`. Returns `{record, error}`; without a path, neither.
  * `isOutdated` marks the answer to an earlier `query` or `options`, shown until the next comes.
  * `isLatest` marks one that was asked for at the present `version`.
@@ -33,18 +37,38 @@ export function useRecord(path, query, version, options = {}) {
     if (!path) return;
     const unmounted = new AbortController();
     const { signal } = unmounted;
+    // An agent's answer is of no entry, and may take minutes.
+    const isOfLog = !path.startsWith("/v1/client/");
+    /** The last entry that the answer in sight has; null before the first answer. */
+    let shownIndex = null;
     async function keepCurrent() {
       for (let shown = null; !signal.aborted; await sleep(REREAD_MS)) {
-        if (shown === wanted.current || document.hidden) continue;
+        if ((shown === wanted.current && !lags.has(signal)) || document.hidden) continue;
         shown = wanted.current;
         const startedAt = performance.now();
+        const index = isOfLog ? copiedIndex() : 0;
+        const lag = { index, at: Date.now() };
+        const noteLag = () => index && !lags.has(signal) && lags.set(signal, lag);
+        if (shownIndex !== null) noteLag();
+        let applied = Infinity;
+        const onApplied = (own) => (applied = own);
+        function show(answer) {
+          if (signal.aborted) return;
+          if (applied >= Math.min(index, lags.get(signal)?.index ?? 0)) lags.delete(signal);
+          if (applied >= Math.min(index, shownIndex)) {
+            shownIndex = applied;
+            setResult({ path, asked, ...answer });
+          }
+          // On a slow link, the record may have changed again while its answer was under way.
+          if (applied < index || shown !== wanted.current) noteLag();
+        }
         try {
-          const record = await readUntil(signal, path, query, options);
-          if (!signal.aborted) setResult({ path, asked, record, shown });
+          const record = await readUntil(signal, path, query, { ...options, onApplied });
+          show({ record, shown });
         } catch (error) {
           if (signal.aborted) return;
           if ([400, 403, 404, 413, 501].includes(error.status)) {
-            setResult({ path, asked, error });
+            show({ error });
           } else {
             shown = null;
             // What was read stays in sight while the servers fail.
@@ -58,7 +82,10 @@ export function useRecord(path, query, version, options = {}) {
       }
     }
     keepCurrent();
-    return () => unmounted.abort();
+    return () => {
+      unmounted.abort();
+      lags.delete(signal);
+    };
   }, [path, asked]);
   if (result.path !== path) return {};
   const isLatest = result.shown === wanted.current;

@@ -120,8 +120,8 @@ function RecentFaults({ faults }) {
   const columns = [
     column("Recent fault", "name", (one) => html`<strong>${one.Server}</strong>`),
     column("State", "prose", (one) => one.State),
-    column("Began", "prose", (one) => time(one.Began)),
-    column("Ended", "prose", (one) => (one.Ended ? time(one.Ended) : "not yet")),
+    column("Began", "", (one) => time(one.Began)),
+    column("Ended", "", (one) => (one.Ended ? time(one.Ended) : "not yet")),
   ];
   const keyOf = (one) => [one.Server, one.State, one.Began].join();
   return html`
