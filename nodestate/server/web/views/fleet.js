@@ -36,13 +36,13 @@ import { FleetMap } from "../map/map.js";
 import { link, route, setParams } from "../route.js";
 import { Cards, CARDS_MAX } from "./cards.js";
 import { RulePanel } from "./health.js";
-import { NodePanel } from "./node.js";
 import { NodeList } from "./nodes.js";
 import { Overview } from "./overview.js";
 import { Blank, Choice, Command, Sign, timeIn } from "./parts.js";
 import { search } from "./search.js";
 import { Timeline } from "./timeline.js";
 
+const NodePanel = lazy(() => import("./node.js"), "NodePanel");
 const HoldList = lazy(() => import("./held.js"), "HoldList");
 const FleetOutages = lazy(() => import("./outages.js"), "FleetOutages");
 const UNUSUAL_STATES = ["down", "draining", "closed"];
