@@ -1,6 +1,7 @@
 """Tests the web page's timelines of outages, and how its history shows entries with many nodes."""
 
 import re
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -200,10 +201,11 @@ def test_a_day_a_week_and_a_month_each_show_the_outages_that_the_server_has_reco
             nodes.heartbeat_external(ready=[name])
 
         fail("db0")
-        with cluster.skew_clock(seconds=timedelta(days=10)):
-            fail("db1")
-        with cluster.skew_clock(seconds=timedelta(days=14)):
-            fail("db2")
+        # The skews add up. After a step back, the week would begin after the outage of db1.
+        with ExitStack() as skews:
+            for name, days in ("db1", 10), ("db2", 4):
+                skews.enter_context(cluster.skew_clock(seconds=timedelta(days)))
+                fail(name)
             page.clock.set_system_time(datetime.now(UTC) + timedelta(days=14))
             page.goto(f"{cluster.url}/ui/clients?as=outages")
 
