@@ -82,7 +82,7 @@ async def test_a_cluster_that_closes_rotates_once_and_in_full(cluster, change):
 @pytest.mark.parametrize(
     ("before", "after"),
     [({}, {}), (SEALED, ACLS), (ACLS, SEALED), ({}, NO_KEYS), ({}, NO_KEYS | ACLS)],
-    ids=str,
+    ids=["open", "sealed, ACLs", "ACLs, sealed", "no keys", "no keys and ACLs"],
 )
 @with_cluster()
 async def test_no_other_cluster_rotates_by_itself(cluster, before, after):
