@@ -266,7 +266,9 @@ async def test_the_keys_of_an_unsealed_file_are_rotated_once_where_it_is_loaded(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("settings", "is_warned"), [(NO_KEYS, True), (SEALED, False), ({}, False)], ids=str
+    ("settings", "is_warned"),
+    [(NO_KEYS, True), (SEALED, False), ({}, False)],
+    ids=["no keys", "sealed", "open"],
 )
 async def test_a_restore_warns_of_an_unsealed_key_that_it_cannot_mark_or_rotate(
     tmp_path, monkeypatch, settings, is_warned
