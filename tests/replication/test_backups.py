@@ -26,6 +26,7 @@ from nodestate.client import Client
 from nodestate.config.sources import load_config
 from nodestate.errors import ConfigError, NoLeaderError, SnapshotError
 from nodestate.formats.sealing import unseal
+from nodestate.fsm.variables import open_keys_in_use
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import lay_out
 from nodestate.replication import backups as schedule
@@ -100,6 +101,8 @@ async def rig(tmp_path, request):
                     await soon(running.replica.is_caught_up)
                 else:
                     await client.variables.put("app/db", ITEMS)
+                    # The server marks its new key, in an entry of its own.
+                    await soon(lambda: open_keys_in_use(running.replica.state()))
                 yield Rig(running.replica, client, url, config, tmp_path / "backups")
         finally:
             await running.stop()

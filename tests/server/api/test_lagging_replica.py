@@ -35,7 +35,7 @@ LOCAL = {
     # These describe the asked server, and must work without a quorum.
     *("agent.health", "agent.members", "agent.self", "agent.servers", "metrics"),
     *("metrics.servers", "status.doctor", "status.leader", "status.peers", "status.ca"),
-    *("agent.force_leave", "agent.join", "agent.set_servers"),
+    *("agent.force_leave", "agent.join", "agent.set_servers", "status.server"),
     # These read nothing of the state.
     *("agent.monitor", "jobs.parse", "openapi", "regions"),
     # These are always refused.
@@ -48,6 +48,7 @@ WITHOUT_ROUND = {
     # The state machine or the leader decides these frequent writes, or they catch up only before
     # they decide something themselves.
     *(
+        "idempotency_key.settle",
         "nodes.register",
         "node.drain",
         "node.eligibility",

@@ -38,6 +38,7 @@ NOT_OF_THE_STATE = {
     "status.doctor",
     "status.leader",
     "status.peers",
+    "status.server",
 }
 """Routes that tell of the server itself, which an operator needs most at that time."""
 
