@@ -32,6 +32,7 @@ FOLDERS = sorted((Path(__file__).parent / "releases").iterdir())
 CORRECTIONS = [
     # Tools loop over these maps.
     (11, r"\.(Attributes|Drivers|Meta|Details|QueuedAllocations): None then, \{\} now"),
+    (14, r"\.FailedTGAllocs: None then, \{\} now"),
     # A task shows the restart policy that it has from its group.
     (4, r"\.Tasks\.main\.RestartPolicy: None then"),
     # A node that names no dynamic ports shows the range that the scheduler uses.
