@@ -68,7 +68,7 @@ def costs():
                 eval_id = client.jobs.register(sent).eval_id
                 watched = client.evaluations.read.watch(eval_id)
                 ended = next(one for one in watched if one.status != "pending")
-                assert (ended.status, ended.failed_tg_allocs) == ("complete", None)
+                assert (ended.status, ended.failed_tg_allocs) == ("complete", {})
 
         first, large, *small = jobs.values()
         write(ids[:1])
