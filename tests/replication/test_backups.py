@@ -26,12 +26,13 @@ from nodestate.client import Client
 from nodestate.config.sources import load_config
 from nodestate.errors import ConfigError, NoLeaderError, SnapshotError
 from nodestate.formats.sealing import unseal
-from nodestate.fsm.variables import open_keys_in_use
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import lay_out
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.replication import backups as schedule
 from nodestate.replication.backups import RETRY_S, Backups
 from nodestate.server import server
+from nodestate.server.calls import open_keys
 from nodestate.storage import backups as directory
 from nodestate.storage.encryption import KEYRING_FILE, Cipher
 from nodestate.system.logs import LogFeed
@@ -85,6 +86,14 @@ class Rig:
         return gauges[f"nodestate_backup_{name}"]
 
 
+@pytest.fixture(autouse=True)
+def _without_marks():
+    """Only the backups get a public key here. The server would mark its key, and never rotate it."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(open_keys, "OPEN_KEYS_VERSION", LATEST_VERSION + 1)
+        yield
+
+
 @pytest.fixture
 async def rig(tmp_path, request):
     """With the parameter `True`, the server has ACLs, and no variable."""
@@ -101,8 +110,6 @@ async def rig(tmp_path, request):
                     await soon(running.replica.is_caught_up)
                 else:
                     await client.variables.put("app/db", ITEMS)
-                    # The server marks its new key, in an entry of its own.
-                    await soon(lambda: open_keys_in_use(running.replica.state()))
                 yield Rig(running.replica, client, url, config, tmp_path / "backups")
         finally:
             await running.stop()
