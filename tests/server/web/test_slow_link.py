@@ -39,9 +39,9 @@ def page(own_page, server):
     return own_page
 
 
-def open_holding(page, server, path):
+def open_holding(page, server, path, view=""):
     page.add_init_script(f"({HOLD})({path!r})")
-    page.goto(server.url)
+    page.goto(server.url + view)
     until(lambda: page.evaluate("held.length"))
 
 
@@ -59,6 +59,15 @@ def trickle(page, seconds, step_s=2):
     for _ in range(seconds // step_s):
         send(page, " ")
         page.clock.run_for(step_s * 1000)
+
+
+def run_beating(page, ms):
+    beat(page)
+    page.clock.run_for(ms)
+
+
+def beat_until_live(page):
+    until(lambda: run_beating(page, 100) or headline(page).inner_text() == LIVE)
 
 
 def is_given_up(page):
@@ -81,11 +90,30 @@ def test_a_stream_is_silent_only_if_no_byte_comes(server, page):
 
     assert not is_given_up(page)
     expect(headline(page)).to_have_text(OLD)
-    beat(page, CaughtUpMs=10_000)
-    page.clock.run_for(1000)
-    expect(headline(page)).to_have_text(LIVE)
-    page.clock.run_for(3000)
+    beat_until_live(page)
+    page.clock.run_for(4000)
     assert is_given_up(page)
+
+
+def test_a_stream_that_has_caught_up_leaves_its_records_old_until_they_are_read(
+    server, page
+):
+    path = f"/v1/node/{server.client.nodes.read('web1').id}"
+    confirm_probe(page)
+    open_holding(page, server, STREAM, path.replace("v1/node", "ui/clients"))
+    until(lambda: run_beating(page, 100) or "Datacenter" in page.content())
+    trickle(page, 6)
+    expect(headline(page)).to_have_text(OLD)
+    reads = []
+    page.route(f"**{path}?*", lambda route: reads.append(route))  # noqa: PLW0108  Playwright marks the handler
+
+    run_beating(page, 1000)
+
+    assert headline(page).inner_text() == OLD
+    for one in reads:
+        one.continue_()
+    page.unroute(f"**{path}?*")
+    beat_until_live(page)
 
 
 def test_a_list_may_take_any_time_while_its_bytes_come(server, page):

@@ -68,6 +68,7 @@ export const confirmedAt = () =>
 export const isLeaderless = () => !hasLeader;
 export const isCutOff = () =>
   session.lostAt > 0 && Date.now() - session.lostAt > LOST_NOTICE_MS;
+export const isStreamOverdue = () => Date.now() - session.heardAt > OVERDUE_MS;
 export const isOverdue = () =>
   session.phase === "live" && Date.now() - Math.max(confirmedAt(), shownAt) > OVERDUE_MS;
 /** Whether the cluster may have changed without the page hearing of it. */
@@ -166,7 +167,8 @@ function takeSample() {
   const diagnosed = (isDiagnosed && diagnosis.Servers) || [];
   const reports = [...heard, ...diagnosed].filter((one) => one.Role);
   const { Faults: faults = [] } = heard[0] ?? (isDiagnosed ? diagnosis : {});
-  for (const { Name, Role } of reports.toReversed()) lastRoles.set(Name, { Name, Role, at });
+  for (const { Name, Role } of reports.toReversed())
+    lastRoles.set(Name, { Name, Role, at });
   // Silence over a cut link says nothing about a server.
   if (faults.some((one) => !one.TakesOut && one.Links.some((link) => link.Cut))) {
     reports.push(...lastRoles.values().filter((one) => at - one.at < ROLE_KEPT_MS));

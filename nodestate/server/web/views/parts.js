@@ -10,8 +10,8 @@ import {
   MISSING_DRIVERS,
   whyUnplaced,
 } from "../live/fleet.js";
-import { lags } from "../live/servers.js";
-import { copiedIndex } from "../live/session.js";
+import { isStreamOverdue, lags } from "../live/servers.js";
+import { copiedIndex, session } from "../live/session.js";
 import { SIGNS } from "../map/paint.js";
 import { allocationLink, route, setParams } from "../route.js";
 
@@ -43,10 +43,15 @@ export function useRecord(path, query, version, options = {}) {
     let shownIndex = null;
     async function keepCurrent() {
       for (let shown = null; !signal.aborted; await sleep(REREAD_MS)) {
-        if ((shown === wanted.current && !lags.has(signal)) || document.hidden) continue;
+        const index = isOfLog ? copiedIndex() : 0;
+        // An overdue stream may yet bring an old change. So the record is as old as the stream,
+        // until the record is read after the stream has caught up.
+        const awaitsStream = index > 0 && isStreamOverdue();
+        if (awaitsStream) lags.set(signal, { index, at: session.heardAt });
+        const isDue = shown !== wanted.current || (lags.has(signal) && !awaitsStream);
+        if (!isDue || document.hidden) continue;
         shown = wanted.current;
         const startedAt = performance.now();
-        const index = isOfLog ? copiedIndex() : 0;
         const lag = { index, at: Date.now() };
         const noteLag = () => index && !lags.has(signal) && lags.set(signal, lag);
         if (shownIndex !== null) noteLag();
@@ -54,7 +59,8 @@ export function useRecord(path, query, version, options = {}) {
         const onApplied = (own) => (applied = own);
         function show(answer) {
           if (signal.aborted) return;
-          if (applied >= Math.min(index, lags.get(signal)?.index ?? 0)) lags.delete(signal);
+          const hasEntries = applied >= Math.min(index, lags.get(signal)?.index ?? 0);
+          if (hasEntries && !awaitsStream) lags.delete(signal);
           if (applied >= Math.min(index, shownIndex)) {
             shownIndex = applied;
             setResult({ path, asked, ...answer });
