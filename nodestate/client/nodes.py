@@ -24,7 +24,7 @@ from nodestate.client.reads import (
 from nodestate.client.times import Time, in_nanoseconds, time_text, with_plain_times
 from nodestate.client.transport import Part, Transport
 from nodestate.errors import RequestError, ResponseError
-from nodestate.model.decoding import value_at, with_keys
+from nodestate.model.decoding import with_keys
 from nodestate.model.node import Condition, Node
 from nodestate.model.node_id import ID_LENGTH, typed_digits
 from nodestate.model.text import NO_TIME
@@ -113,9 +113,6 @@ def read_of_node[T](
 
 
 def _as_external(node: Mapping[str, object]) -> dict[str, object]:
-    if value_at(node, "SecretID"):
-        # Servers of 0.12.0 would register a whole node with a secret as an ordinary one.
-        raise RequestError("an external node has no SecretID")
     return with_keys(with_plain_times(node), {"External": True})
 
 

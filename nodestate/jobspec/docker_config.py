@@ -166,8 +166,8 @@ FIRST_OPTIONS: Final = frozenset({
     "privileged", "readonly_rootfs", "runtime", "security_opt", "shm_size", "sysctl",
     "ulimit", "userns_mode", "uts_mode", "volumes", "work_dir",
 })  # fmt: skip
-"""The options that an agent has without listing them; an agent of 0.12.0 lists none of these. Never
-add to this set: any other option is a feature, which an agent has to list."""
+"""The options that every agent has, and so does not list. Never add to this set: any other option
+is a feature, which an agent has to list."""
 
 
 def read_config(config: object) -> DockerConfig:

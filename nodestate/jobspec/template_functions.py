@@ -34,8 +34,8 @@ FIRST_FUNCTIONS: Final = frozenset({
     "toUnescapedJSONPretty", "toUpper", "trim", "trimPrefix", "trimSpace", "trimSuffix",
     "urlquery",
 })  # fmt: skip
-"""The functions that an agent has without listing them; an agent of 0.12.0 lists none of these.
-Never add to this set: any other function is a feature, which an agent has to list."""
+"""The functions that every agent has, and so does not list. Never add to this set: any other
+function is a feature, which an agent has to list."""
 
 _READS: Final = ("nomadVar", "nomadService")
 _CATALOG_READ: Final = r"[-\s\w$,:=(]{0,64}?(?<![\w$])(services?)\b"

@@ -231,8 +231,6 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False, kw_only=True, tag="heartb
     key: NodeKey
     status: NodeStatus | None
     secret_sha256: SecretBytes
-    at_ns: int = 0
-    """Never read. It is sent only because a leader of 0.13.0 requires the key."""
     asked_by: str
     seed: bytes
     receipt: str | None = None
