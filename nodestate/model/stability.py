@@ -73,8 +73,9 @@ def _verdict(
             continue  # a failure right after the same definition was stable is that of a count
         elif one.version in failed:
             failure = f"The deployment of version {one.version} has failed. This has the same definition."
-        # A stop cancels the deployment, and garbage collection removes it hours before the job.
         elif stable is not None:
+            # No failed deployment is on record, but that proves little. A stop of the job cancels
+            # a failing deployment, and garbage collection removes deployments hours before the job.
             doubt = doubt or f"The change after version {stable} never became stable."
         elif versions[0].stop and _runs_something(one) and not looked_well:
             doubt = f"Version {one.version} never became stable."

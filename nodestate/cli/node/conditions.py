@@ -89,7 +89,9 @@ async def _clear(session: Session, client: Client, node: str, condition: str) ->
     """Remove a condition from a node."""
     found = await _find(session, client, node)
     written = await client.nodes.clear_condition(found.id, condition)
-    # If the node has no condition at all, no other one can have been meant.
+    # Clearing a condition that is already gone succeeds, so that a script can repeat the command.
+    # But if the node has other conditions, the name is probably mistyped: "cleared" would then
+    # hide that the node is still unhealthy.
     if not written.index and found.conditions and found.condition(condition) is None:
         known = ", ".join(found.conditions)
         raise CommandError(

@@ -187,7 +187,8 @@ async def _release(session: Session, client: Client, *nodes: NodeName) -> None:
     args, owner, doing = session.args, _owner(session), "Error releasing hold"
     check_choice(session, nodes, NODES_OR_FILTER)
     choice = await choose_nodes(session, client, nodes, doing)
-    # Where no node has any hold, no other owner can have been meant.
+    # Releasing a node without holds succeeds, so that a script can repeat the command. But if only
+    # other owners have holds, the owner is probably mistyped, and the node would stay ineligible.
     if args.filter:
         held = [one for one in choice.reads if hold_of(one.value, owner)]
         if not held and any(node.holds for node in choice.nodes):

@@ -252,7 +252,9 @@ class _Turn:
         record, group = self.record, self.record.assignment.group
         if not (is_ending(record) or record.is_interrupted or record.is_restarting):
             self.record = replace(record, stop=None)
-            # An earlier agent may have been killed while it stopped the tasks for its own end.
+            # An agent that shuts down notes a stop for each task, and waits out the task's
+            # `shutdown_delay`. If the agent is killed in that wait, the next agent finds the noted
+            # stops. No signal was sent yet and the allocation goes on, so those stops are dropped.
             for name, task in record.tasks.items():
                 if (left := _stop_with_group(task)) and left.is_waiting:
                     self.record = self.record.with_task(name, stop=None)

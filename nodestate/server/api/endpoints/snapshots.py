@@ -370,7 +370,9 @@ async def restore_snapshot(call: HttpCall) -> Reply:
         for text in filter(None, (foreign.text, unreadable.text, forgotten.text)):
             call.warn(text)
         if may_write_with(backend.view.state(), retired):
-            # Only if the snapshot has too old a state version: see `keep_rotation`.
+            # The snapshot has made a retired root key active again. A restore normally prevents
+            # that (`keep_rotation`), but a state from before `ROTATIONS_VERSION` cannot record
+            # the rotation. So the operator must rotate again.
             call.warn(ROTATION_UNDONE)
         if max(uploaded.state.indexes.values()) > begun_index:
             call.warn(INDEXES_LOWERED)
