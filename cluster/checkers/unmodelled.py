@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from msgspec.structs import replace
 
 from cluster.history import ALL_NODES, OWNER, History, Operation, Watch
-from nodestate.model.event import Event, NodeChanged, NodeRegistered, StateRestored
+from nodestate.model.event import Event, NodeChanged, NodeRegisteredEvent, StateRestored
 from nodestate.model.holds import ELIGIBILITY
 from nodestate.model.node import ELIGIBLE, NodeStatus
 from nodestate.raft.entries import Body, Envelope
@@ -49,7 +49,7 @@ def find_unmodelled(
 def _has_unknown_result(event: NodeChanged) -> bool:
     if any(hold.owner not in {OWNER, ELIGIBILITY} for hold in event.node.holds or ()):
         return True
-    is_new = isinstance(event, NodeRegistered) and event.previous is None
+    is_new = isinstance(event, NodeRegisteredEvent) and event.previous is None
     joins_closed = is_new and event.node.scheduling_eligibility != ELIGIBLE
     return joins_closed or event.node.status is NodeStatus.DISCONNECTED
 

@@ -16,7 +16,7 @@ from nodestate.fsm.node_pools import decide_pool_of_node
 from nodestate.fsm.nodes import OTHER_KIND, availability, first_registered
 from nodestate.fsm.state import State
 from nodestate.model.command import Registration
-from nodestate.model.event import Event, NodeRegistered
+from nodestate.model.event import Event, NodeRegisteredEvent
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.outcome import NODE_CHANGED, RefusalCode, Refused
 
@@ -56,7 +56,7 @@ def decide_register_external(
     node = replace(node, modify_index=entry.entry_index)
     previous = None if known is None else availability(known)
     return [
-        NodeRegistered(key, node, b"", previous=previous),
+        NodeRegisteredEvent(key, node, b"", previous=previous),
         *decide_pool_of_node(state, node, entry.entry_index),
         *meta_events,
     ]

@@ -44,7 +44,7 @@ from nodestate.model.event import (
     NodeEligibilityUpdated,
     NodeEventsAdded,
     NodeMetaUpdated,
-    NodeRegistered,
+    NodeRegisteredEvent,
     NodeStatusUpdated,
 )
 from nodestate.model.holds import (
@@ -219,7 +219,7 @@ def decide_register(
         needs_evaluations = needs_evaluations or _matches_differently(known, node)
     previous = None if known is None else availability(known)
     events: list[Event] = [
-        NodeRegistered(key, node, registration.secret_sha256, previous=previous),
+        NodeRegisteredEvent(key, node, registration.secret_sha256, previous=previous),
         *decide_pool_of_node(state, node, entry.entry_index),
         *meta_events,
     ]
@@ -395,8 +395,8 @@ def calls_for_evaluations(before: NodeStatus, after: NodeStatus) -> bool:
     return before is not after or after is NodeStatus.DOWN
 
 
-@evolves(NodeRegistered)
-def evolve_node_registered(state: State, event: NodeRegistered) -> None:
+@evolves(NodeRegisteredEvent)
+def evolve_node_registered(state: State, event: NodeRegisteredEvent) -> None:
     """Write the record and the digest of its secret; an external node has no secret."""
     state.put_at(State.nodes, event.key, event.node)
     if not event.node.external:

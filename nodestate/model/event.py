@@ -184,8 +184,11 @@ class ACLRoleChanged(_Event, frozen=True):
         return self.role.id
 
 
-class NodeRegistered(NodeChanged, frozen=True, tag="node.registered"):
-    """A node registered, for the first time or again."""
+class NodeRegisteredEvent(NodeChanged, frozen=True, tag="node.registered"):
+    """A node registered, for the first time or again.
+
+    The suffix tells this event from the API's answer, `wire.nodes.NodeRegistered`.
+    """
 
     secret_sha256: SecretBytes
 
@@ -687,7 +690,7 @@ class ScalingEventAdded(_Event, frozen=True, tag="scaling.event_added"):
 
 
 Event = (
-    NodeRegistered
+    NodeRegisteredEvent
     | NodeStatusUpdated
     | NodeEventsAdded
     | NodeDrainUpdated

@@ -9,7 +9,7 @@ from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm import machine
 from nodestate.fsm.restores import StagedRestore
 from nodestate.fsm.state import State
-from nodestate.model.event import Event, NodeRegistered, StateRestored
+from nodestate.model.event import Event, NodeRegisteredEvent, StateRestored
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.raft import entries
 from nodestate.replication.subjects import Names
@@ -139,7 +139,7 @@ class Replay:
             return None
         applied = machine.apply(self.state, entry.index, body.command, body.request())
         for event in applied.events:
-            if isinstance(event, NodeRegistered):
+            if isinstance(event, NodeRegisteredEvent):
                 self.names.learn_node(event.key, event.node.name)
             elif isinstance(event, StateRestored):
                 self.names.learn_nodes(self.state)

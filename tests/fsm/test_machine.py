@@ -23,7 +23,7 @@ from nodestate.model.event import (
     NodeEligibilityUpdated,
     NodeEventsAdded,
     NodePurged,
-    NodeRegistered,
+    NodeRegisteredEvent,
     NodeStatusUpdated,
     StateRestored,
 )
@@ -66,7 +66,7 @@ from tests.fsm.work import WorkLog, register_job
 from tests.rows import assert_rows
 
 NODE_EVENTS = (
-    NodeRegistered,
+    NodeRegisteredEvent,
     NodeStatusUpdated,
     NodeEventsAdded,
     NodeDrainUpdated,
@@ -87,7 +87,7 @@ COMMANDS = {
 }
 ON_DRAINING = {
     "status": [NodeStatusUpdated, EvaluationCreated],
-    "register": [NodeRegistered, EvaluationCreated],
+    "register": [NodeRegisteredEvent, EvaluationCreated],
     "miss": [NodeStatusUpdated, EvaluationCreated],
     "emit": [NodeEventsAdded],
     "drain": [NodeDrainUpdated],

@@ -10,7 +10,7 @@ from nodestate.model.command import CreateJoinToken, SetForeignIndex
 from nodestate.model.event import (
     NodeEligibilityUpdated,
     NodeEventsAdded,
-    NodeRegistered,
+    NodeRegisteredEvent,
     NodeStatusUpdated,
 )
 from nodestate.model.job import JobType
@@ -101,7 +101,7 @@ def test_a_new_node_is_stored_as_sent():
         modify_index=FIRST_INDEX,
     )
     assert log.node() == expected
-    assert applied.events == (NodeRegistered(N1, expected, SECRET),)
+    assert applied.events == (NodeRegisteredEvent(N1, expected, SECRET),)
     assert log.state.node_secrets == {N1: SECRET}
     assert log.state.table_index("nodes") == FIRST_INDEX
 

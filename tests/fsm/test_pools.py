@@ -4,7 +4,7 @@ import pytest
 
 from nodestate.fsm.state import NODE_POOLS, NODES
 from nodestate.model.command import ScaleJob
-from nodestate.model.event import NodePoolDeleted, NodePoolUpserted, NodeRegistered
+from nodestate.model.event import NodePoolDeleted, NodePoolUpserted, NodeRegisteredEvent
 from nodestate.model.job import JobStatus, JobType
 from nodestate.model.node import ALL_POOLS, BUILT_IN_POOLS, NodePool
 from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
@@ -77,9 +77,9 @@ def test_registering_the_first_node_of_a_pool_creates_the_pool(log):
     )
 
     assert [type(event) for event in applied.events] == [
-        NodeRegistered,
+        NodeRegisteredEvent,
         NodePoolUpserted,
-        NodeRegistered,
+        NodeRegisteredEvent,
     ]
     assert (NODE_POOLS, "gpu") in applied.keys
     assert log.state.indexes[NODE_POOLS] == log.state.indexes[NODES] == log.index

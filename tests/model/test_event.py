@@ -40,7 +40,7 @@ ALLOCATION = Allocation(
 )
 KEY, NODE = NodeKey("1" * 32), Node(id="n", create_index=1)
 EVENTS = {
-    "node.registered": e.NodeRegistered(KEY, NODE, b"s"),
+    "node.registered": e.NodeRegisteredEvent(KEY, NODE, b"s"),
     "node.status_updated": e.NodeStatusUpdated(KEY, NODE),
     "node.events_added": e.NodeEventsAdded(KEY, NODE),
     "node.drain_updated": e.NodeDrainUpdated(KEY, NODE),

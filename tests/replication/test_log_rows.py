@@ -81,7 +81,7 @@ async def cut_off():
 async def test_a_cut_off_leaders_write_is_stored_and_then_replaced():
     servers = await cut_off()
     assert Watched(servers, 3).first == [
-        f"3/2 {APPLIED} machine-1 NodeRegistered",
+        f"3/2 {APPLIED} machine-1 NodeRegisteredEvent",
         "4/2 stored - - machine-1",
         "4/3 - applied applied",
         "5/3 - applied applied machine-1 NodePurged",
@@ -111,7 +111,7 @@ async def test_entries_of_the_marks_term_are_applied_though_the_journal_ends_bef
     await server.store(START)
     server.mark(9, 2)
 
-    assert Watched([server], 3).first == ["3/2 applied machine-1 NodeRegistered"]
+    assert Watched([server], 3).first == ["3/2 applied machine-1 NodeRegisteredEvent"]
 
 
 async def test_entries_after_the_applied_mark_are_shown_as_stored():
@@ -140,7 +140,7 @@ async def test_an_installed_snapshot_replaces_lost_entries_and_compacts_kept_one
     await servers[0].install(START + KEPT)
 
     assert Watched(servers, 3).first == [
-        "3/2 compacted applied applied machine-1 NodeRegistered",
+        "3/2 compacted applied applied machine-1 NodeRegisteredEvent",
         "4/2 replaced - - machine-1",
         "4/3 compacted applied applied",
         "5/3 compacted applied applied machine-1 NodePurged",
@@ -194,7 +194,7 @@ async def test_a_server_without_a_journal_shows_no_entries_and_no_damage():
 
     watched = Watched(servers, 3)
 
-    assert watched.first == ["3/2 - applied machine-1 NodeRegistered"]
+    assert watched.first == ["3/2 - applied machine-1 NodeRegisteredEvent"]
     assert watched.damages == []
 
 
@@ -310,7 +310,7 @@ async def test_each_entry_is_replayed_once_from_the_newest_snapshot_before_it(re
     watched = Watched(servers, 28)
 
     assert replayed == list(range(21, 31))
-    assert watched.first[0] == f"28/2 {APPLIED} machine-28 NodeRegistered"
+    assert watched.first[0] == f"28/2 {APPLIED} machine-28 NodeRegisteredEvent"
     assert len(watched.logs.replay.state.nodes) == 28
 
 
@@ -323,7 +323,7 @@ async def test_entries_before_the_oldest_snapshot_are_too_old_to_replay():
 
     assert 1 < old[0].index <= old[-1].index == 29
     assert {(row.note, row.events) for row in old} == {(TOO_OLD, ())}
-    assert text_of(new) == "30/2 applied machine-30 NodeRegistered"
+    assert text_of(new) == "30/2 applied machine-30 NodeRegisteredEvent"
 
 
 async def test_the_replay_goes_on_from_one_servers_log_to_anothers():
@@ -333,7 +333,7 @@ async def test_the_replay_goes_on_from_one_servers_log_to_anothers():
     await ahead.journal.compact(30)
 
     assert Watched([behind, ahead], 30).first == [
-        "30/2 - applied machine-30 NodeRegistered"
+        "30/2 - applied machine-30 NodeRegisteredEvent"
     ]
 
 
@@ -366,7 +366,7 @@ async def test_a_damaged_snapshot_is_reported_and_the_replay_starts_earlier():
 
     watched = Watched([server], 30)
 
-    assert watched.first == ["30/2 applied machine-30 NodeRegistered"]
+    assert watched.first == ["30/2 applied machine-30 NodeRegisteredEvent"]
     (damage,) = watched.damages
     assert damage.startswith(f"{name} of server1 cannot be used: ")
 
@@ -386,7 +386,7 @@ async def test_a_snapshot_that_is_removed_after_the_listing_is_no_damage(monkeyp
     monkeypatch.setattr(server.disk, "read_file", replacing)
     watched = Watched([server], 30)
 
-    assert watched.first == ["30/2 applied machine-30 NodeRegistered"]
+    assert watched.first == ["30/2 applied machine-30 NodeRegisteredEvent"]
     assert watched.damages == []
 
 
@@ -481,7 +481,7 @@ async def test_a_damaged_journal_is_told_once_and_the_others_are_shown():
     watched = Watched(servers, 3)
     watched.settled()
 
-    assert watched.first == ["3/2 - applied applied machine-1 NodeRegistered"]
+    assert watched.first == ["3/2 - applied applied machine-1 NodeRegisteredEvent"]
     (damage,) = watched.damages
     assert damage.startswith("server1: journal-00000001.log, byte ")
 
@@ -586,7 +586,7 @@ async def test_following_from_a_later_index_shows_nothing_before_it():
         shown += watched.step()
         assert len(watched.logs._logs["server1"].entries) == 1
 
-    assert shown == ["30/2 applied machine-30 NodeRegistered"]
+    assert shown == ["30/2 applied machine-30 NodeRegisteredEvent"]
 
 
 async def test_following_through_compactions_replays_and_keeps_only_new_entries(
@@ -602,7 +602,10 @@ async def test_following_through_compactions_replays_and_keeps_only_new_entries(
 
         (row,) = watched.step()
 
-        assert row == f"{entry.index}/2 {APPLIED} machine-{entry.index} NodeRegistered"
+        assert (
+            row
+            == f"{entry.index}/2 {APPLIED} machine-{entry.index} NodeRegisteredEvent"
+        )
         assert replayed == [entry.index]
         assert {len(log.entries) for log in watched.logs._logs.values()} == {1}
 
@@ -614,7 +617,7 @@ async def test_following_continues_after_entries_that_were_compacted_unread():
     await server.apply(LONG[3:])
     await server.compact(LONG[:29])
 
-    assert watched.settled()[-1] == "30/2 applied machine-30 NodeRegistered"
+    assert watched.settled()[-1] == "30/2 applied machine-30 NodeRegisteredEvent"
     assert watched.damages == []
 
 

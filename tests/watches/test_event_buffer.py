@@ -14,7 +14,7 @@ from nodestate.model.event import (
     JobRegistered,
     JobStopped,
     NodePurged,
-    NodeRegistered,
+    NodeRegisteredEvent,
     StateRestored,
 )
 from nodestate.model.job import Job
@@ -199,7 +199,7 @@ def test_an_entry_round_trips_through_disk_without_its_secrets():
     history = EventBuffer(100, bytes_max=1 << 20)
     token = ACLToken(accessor_id="x", name="for tests")
     secret = "6f8d9c11-0000-4000-8000-000000000001"
-    registered = NodeRegistered(KEY, Node(name="beta"), b"digest of a secret")
+    registered = NodeRegisteredEvent(KEY, Node(name="beta"), b"digest of a secret")
     history.add(4, (PURGED, registered, ACLTokenUpserted(token, Secret(secret))), 100)
 
     (entry,) = history.up_to(4)
@@ -212,7 +212,7 @@ def test_an_entry_round_trips_through_disk_without_its_secrets():
     assert len(back.events) == 3
     assert back.decoded() == (
         PURGED,
-        NodeRegistered(KEY, Node(name="beta"), b""),
+        NodeRegisteredEvent(KEY, Node(name="beta"), b""),
         ACLTokenUpserted(token, None),
     )
     assert encode_entry(back) == encoded

@@ -193,7 +193,7 @@ def _events_cell(row: Row) -> str:
 
     The note comes first, because the end of a long line is cut.
     """
-    kinds = [type(event).__name__ for event in row.events]
+    kinds = [type(event).__name__.removesuffix("Event") for event in row.events]
     if len(kinds) > 1:
         kinds = [
             name if n == 1 else f"{n} {name}" for name, n in Counter(kinds).items()

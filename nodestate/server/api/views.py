@@ -77,7 +77,7 @@ NODES: Final = View[Node](
     topic=Topic(
         "Node",
         {
-            events.NodeRegistered: "NodeRegistration",
+            events.NodeRegisteredEvent: "NodeRegistration",
             # The same type as when a real agent changes its metadata, and registers again.
             events.NodeMetaUpdated: "NodeRegistration",
             events.NodePurged: "NodeDeregistration",

@@ -51,7 +51,7 @@ from nodestate.model.event import (
     NodePoolDeleted,
     NodePoolUpserted,
     NodePurged,
-    NodeRegistered,
+    NodeRegisteredEvent,
     NodeStatusUpdated,
     ServiceDeregistered,
     ServiceHealthChanged,
@@ -283,7 +283,7 @@ SECRET = "6f8d9c11-0000-4000-8000-000000000001"
 INSTANCE = ServiceInstance(id="s1", job_id="web", service_name="http")
 VARIABLE = Variable(namespace="team", path="a/b", ciphertext=SECRET.encode())
 TOLD = [
-    (NodeRegistered(KEY, NODE, b"digest"), "Node", "NodeRegistration"),
+    (NodeRegisteredEvent(KEY, NODE, b"digest"), "Node", "NodeRegistration"),
     (NodePurged(KEY, NODE), "Node", "NodeDeregistration"),
     (NodeEligibilityUpdated(KEY, NODE), "Node", "NodeEligibility"),
     (NodeDrainUpdated(KEY, NODE), "Node", "NodeDrain"),
