@@ -223,6 +223,47 @@ async def test_a_person_is_asked_even_if_there_is_no_version_to_go_back_to():
         assert version(site) == 1
 
 
+async def test_no_canary_guards_a_group_that_was_scaled_to_zero(site):
+    await fail(site, service("bad", Canary=1))
+    await site.serving(run_at(site.url, "job scale -detach web 0"))
+
+    ran = await site.serving(run_at(site.url, "job scale -detach web 4"))
+
+    assert "No canary guards this start" in ran.err
+
+
+async def test_the_list_of_versions_names_each_failed_one(site):
+    await fail(site, service("bad"))
+
+    told = (await site.api.get("/v1/job/web/versions?fallback=true")).json
+
+    assert list(told["Unstable"]) == ["1"]
+
+
+@pytest.mark.parametrize("later", ["purge", "failed"])
+async def test_a_replayed_answer_does_not_judge_a_later_version(site, later):
+    register = "PUT", "/v1/jobs", {"Job": service("better")}, {"Idempotency-Key": "k"}
+    await site.api.ask(*register)
+    await site.come_to_rest()
+    if later == "purge":
+        await site.api.ask("DELETE", "/v1/job/web?purge=true")
+    else:
+        await fail(site, service("bad"))
+
+    again = await site.api.ask(*register)
+
+    assert (again.status, again.json.get("Unstable", "")) == (200, "")
+
+
+async def test_a_failed_deployment_is_listed_only_with_its_job(site):
+    await fail(site, service("bad"))
+    path = "/v1/jobs/failures?deployments=true"
+
+    assert (await site.api.get(f"{path}&namespace=other")).json == []
+    del site.api.replica.state().jobs["default", "web"]
+    assert (await site.api.get(path)).json == []
+
+
 async def test_a_failed_deployment_is_past_after_a_change_without_deployments(site):
     async def told():
         listed = await site.api.get("/v1/jobs/failures?deployments=true")

@@ -673,6 +673,14 @@ async def test_reschedule_warns_once_of_a_version_that_has_failed(site):
     assert ran.err.count("The deployment of version 1 has failed.") == 1
 
 
+async def test_reschedule_does_not_warn_of_a_version_that_was_deployed(site):
+    await site.deploy(service())
+
+    ran, _ = await replace_all(site)
+
+    assert (ran.code, ran.err) == (0, "")
+
+
 async def test_reschedule_stops_at_a_replacement_without_room(site):
     await site.deploy(service(HealthyDeadline=20 * SECOND))
     (node,) = site.api.replica.state().nodes.values()

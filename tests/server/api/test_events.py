@@ -411,6 +411,21 @@ async def test_the_pages_stream_tells_the_age_of_the_state_each_second(make_api)
         assert 1000 <= beat["CaughtUpMs"] <= 1100
 
 
+async def test_a_heartbeat_before_a_waiting_entry_tells_when_the_last_one_was_sent(api):
+    async with streaming(api, f"{TOPIC}&stale", {"X-Nodestate-Page": "1"}) as stream:
+        await stream.line()
+        await api.clock.step(0.5)
+        await api.register()
+        assert await stream.events()
+
+        api.clock.pause(
+            1
+        )  # the heartbeat is due, but only the next entry wakes the stream
+        await api.register(OTHER_ID)
+
+        assert (await stream.line())["CaughtUpMs"] == 500
+
+
 async def test_a_stream_reports_a_restore_as_a_gap_and_goes_on(api):
     index = (await api.register()).index
     async with streaming(api, f"{TOPIC}&index={index}") as stream:

@@ -3,6 +3,7 @@ does nothing more.
 """
 
 import re
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given, strategies as st
@@ -10,7 +11,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 
 from nodestate.errors import OutcomeUnknownError, RequestError
 from nodestate.fsm.state import EVALUATIONS
-from nodestate.model.outcome import KEY_REUSED
+from nodestate.model.outcome import KEY_REUSED, RefusalCode, Refused
 from nodestate.server.api.request import INVALID_KEY, fingerprint, read_key
 from nodestate.server.api.route import WRITES
 from nodestate.server.api.routes import ROUTES
@@ -353,6 +354,41 @@ async def test_a_write_that_arrives_after_it_was_settled_is_not_applied(api):
     late = await api.ask("PUT", f"{NODE_PATH}/purge", None, KEY)
     assert told(late) == (422, KEY_REUSED)
     assert (await api.get(NODE_PATH)).status == 200
+
+
+async def test_settling_is_unknown_if_the_key_is_dropped_before_it_is_read(api):
+    async def propose_and_drop(*arguments, **options):
+        outcome = await propose(*arguments, **options)
+        api.replica.state().idempotency_keys.clear()
+        return outcome
+
+    propose, api.proposer.propose = api.proposer.propose, propose_and_drop
+
+    assert (await settle(api)).outcome == "unknown"
+
+
+async def test_settling_passes_on_a_refusal_of_its_own_command(api):
+    api.proposer.propose = AsyncMock(return_value=Refused(RefusalCode.CONFLICT, "no"))
+
+    assert told(await settle(api)) == (409, "no")
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        'node { policy = "write" }',
+        'operator { policy = "write" }',
+        'namespace "a" { capabilities = ["scale-job"] }',
+        'namespace "a" { variables { path "b" { capabilities = ["destroy"] } } }',
+        'node_pool "a" { capabilities = ["delete"] }',
+    ],
+)
+async def test_a_token_for_any_one_kind_of_write_may_settle(guarded, rule):
+    secret = guarded.may(one=rule)
+
+    answer = await guarded.put("/v1/idempotency-key/settle", secret, {"Key": "k"})
+
+    assert answer.json == {"Index": 0}
 
 
 async def test_settling_needs_a_key(api):

@@ -2,12 +2,15 @@
 configuration and metrics.
 """
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from nodestate import __version__
 from nodestate.interfaces import ServerAddress
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.server.calls.checkups import Checkup, Checkups
 from tests.server.api.conftest import THREE
 from tests.server.api.guarding import told
 
@@ -358,8 +361,13 @@ async def test_format_prometheus_gives_metrics_as_prometheus_text(api):
 
 @pytest.mark.parametrize(
     ("changes", "role"),
-    [({}, "leader"), ({"leader_id": None}, "no leader"), ({"last_contact_s": 600}, "no leader")],
-)  # fmt: skip
+    [
+        ({}, "leader"),
+        ({"leader_id": None}, "no leader"),
+        ({"last_contact_s": 600}, "no leader"),
+        ({"is_removed": True}, "removed"),
+    ],
+)
 async def test_a_server_and_its_diagnosis_tell_the_same_role(api, changes, role):
     for name, value in changes.items():
         setattr(api.leadership, name, value)
@@ -369,6 +377,19 @@ async def test_a_server_and_its_diagnosis_tell_the_same_role(api, changes, role)
 
     assert status == {"Name": "server1", "Role": role, "Faults": [], "RecentFaults": []}
     assert shown["Role"] == role
+
+
+async def test_a_server_does_not_tell_its_role_for_another_region(api):
+    assert "region" in (await api.get("/v1/status/server?region=elsewhere")).text
+
+
+async def test_the_diagnosis_has_the_role_that_a_peer_tells(three, monkeypatch):
+    checkup = Checkup(role="no leader")
+    monkeypatch.setattr(Checkups, "ask", AsyncMock(return_value=checkup))
+
+    shown = (await three.get("/v1/status/doctor")).json["Servers"]
+
+    assert [one["Role"] for one in shown] == ["leader", "no leader", "no leader"]
 
 
 @pytest.mark.parametrize("path", ["/v1/nodes", "/v1/job/missing"])

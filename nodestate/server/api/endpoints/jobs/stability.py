@@ -32,5 +32,7 @@ async def propose_version(
     judge = judge_of(call.backend.view.state(), key)
     accepted = await call.propose(command)
     job = call.backend.view.state().job(key)
-    is_written = job is not None and job.job_modify_index == accepted.job_modify_index
-    return accepted, judge(job) if job and is_written and not job.stop else ""
+    # A later write may have replaced or purged the job already, or this answer is a replay.
+    if job is None or job.stop or job.job_modify_index != accepted.job_modify_index:
+        return accepted, ""
+    return accepted, judge(job)
