@@ -12,7 +12,6 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from nodestate.errors import OutcomeUnknownError, RequestError
 from nodestate.fsm.state import EVALUATIONS
 from nodestate.model.outcome import KEY_REUSED, RefusalCode, Refused
-from nodestate.server.api.endpoints.settling import FORGOTTEN
 from nodestate.server.api.request import INVALID_KEY, fingerprint, read_key
 from nodestate.server.api.route import WRITES
 from nodestate.server.api.routes import ROUTES
@@ -367,7 +366,7 @@ async def test_settling_is_unknown_if_the_key_is_dropped_before_it_is_read(api):
 
     answer = await settle(api)
 
-    assert (answer.outcome, FORGOTTEN in answer.text) == ("unknown", True)
+    assert (answer.status, answer.outcome) == (504, "unknown")
 
 
 async def test_settling_passes_on_a_refusal_of_its_own_command(api):
