@@ -23,8 +23,9 @@ from nodestate.model.clock_steps import Sighting
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import Node
-from nodestate.model.settings import VERSION, StateVersion
+from nodestate.model.settings import CLOCK, VERSION, StateVersion
 from nodestate.model.versions import (
+    CLOCK_STEPS_VERSION,
     LATEST_VERSION,
     LAYOUT_VERSION_MIN,
     field_counts,
@@ -46,8 +47,8 @@ class _Head(msgspec.Struct, frozen=True, kw_only=True):
 
     `version` is the format of the pieces, and `indexes` has the tables' indexes. `counts` has the
     number of records in each table. `fields` has the number of fields in each class of record; a
-    number is enough, because fields are only ever added. `state_version` is written from state
-    version 5 on.
+    number is enough, because fields are only ever added. `state_version` is the lowest state
+    version that can read the snapshot, and is written from state version 5 on.
     """
 
     version: int
@@ -103,6 +104,10 @@ def _head_of(state: State) -> _Head:
     version = state.version
     counts = {table.name: table.count(state) for table in state.tables_of(version)}
     unknown = {table.name for table in state.tables}.difference(counts)
+    # A restore puts the steps of the time into a state of any version, which keeps that version
+    # while a server is away. If a backup from then were restored during an upgrade, the old
+    # servers would refuse it and the new ones would not.
+    needed = max(version, CLOCK_STEPS_VERSION) if CLOCK in state.settings else version
     return _Head(
         version=PIECES_VERSION,
         indexes={
@@ -110,7 +115,7 @@ def _head_of(state: State) -> _Head:
         },
         counts=counts,
         fields=record_fields(state.tables, version),
-        state_version=version if version > LAYOUT_VERSION_MIN else msgspec.UNSET,
+        state_version=needed if needed > LAYOUT_VERSION_MIN else msgspec.UNSET,
     )
 
 

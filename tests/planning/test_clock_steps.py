@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.clock_steps import break_index, last_stamp, stamps_in
-from nodestate.fsm.machine import VOID_DECISION
+from nodestate.fsm.machine import VOID_DECISION, check
+from nodestate.fsm.restores import TOO_NEW
 from nodestate.fsm.waits import wait_end_ns
 from nodestate.model.clock_steps import STEPS_KEPT_MAX
 from nodestate.model.command import EmitNodeEvents, ReleaseHold, SetHold, StepClock
@@ -217,6 +218,27 @@ def test_the_age_of_a_restored_backup_is_a_step(by_s, saved_version):
     assert cluster.drain_left_s() == 600  # by the backup's last write
     reloaded = load(pieces_of(cluster.state))
     assert (len(reloaded.clock_steps), len(reloaded.logged_steps)) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("age_s", "step_s", "reason"),
+    [(0, 0, None), (HOUR_S, 0, TOO_NEW), (0, HOUR_S, TOO_NEW)],
+)
+def test_a_snapshot_with_steps_is_not_restored_beside_old_servers(
+    age_s, step_s, reason
+):
+    old = draining()
+    set_version(old.state, CLOCK_STEPS_VERSION - 1)
+    upgraded = Stepping().step(step_s) if step_s else Stepping()
+    upgraded.now_ns = last_stamp(old.state).at_ns + age_s * SECOND_NS
+    restore(upgraded, load(pieces_of(old.state)))
+    assert upgraded.state.version == old.state.version  # until every server answers
+
+    begin, head, *_ = restoring(upgraded.state)
+    old.accept(begin)
+    refused = check(old.state, head)
+
+    assert (refused and refused.reason) == reason
 
 
 @either_way
