@@ -50,6 +50,20 @@ import threading
 def test_hang():
     threading.Thread(target=threading.Event().wait).start()
 """
+DONE_AT_ONCE = """
+import pytest
+
+@pytest.mark.timeout(0.2, func_only=True)
+def test_done():
+    pass
+"""
+OUTLASTING = """
+import pytest, threading
+
+@pytest.mark.timeout(60)
+def test_long():
+    threading.Event().wait(1.5)
+"""
 SHOWING_LIMITS = """
 import pytest
 
@@ -92,6 +106,14 @@ def test_the_watchdog_ends_a_hang_that_outlasts_the_exception(run_planted, plant
     assert ran.returncode == 1
     assert "FAILED test_it.py::test_hang" in ran.stdout
     assert "most recent call first" in ran.stderr
+
+
+@pytest.mark.slow
+def test_the_watchdog_spares_a_worker_that_waits_for_the_others(run_planted):
+    ran = run_planted(*SHORT_LIMITS, test_a=DONE_AT_ONCE, test_b=OUTLASTING)
+
+    assert ran.returncode == 0
+    assert "most recent call first" not in ran.stderr
 
 
 @pytest.mark.slow

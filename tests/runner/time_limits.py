@@ -85,6 +85,14 @@ class Watchdog:
         """Restart the timer: pytest stops all timers at a failure, for the sake of debuggers."""
         self._start()
 
+    def pytest_sessionfinish(self, session):
+        """Stop the timer of a worker: that process lives on until the last worker has finished.
+
+        pytest-xdist itself kills a worker that does not end then.
+        """
+        if hasattr(session.config, "workerinput"):
+            faulthandler.cancel_dump_traceback_later()
+
     def _start(self):
         if self._timeout_s and not is_debugging():
             faulthandler.dump_traceback_later(
