@@ -137,7 +137,6 @@ def test_without_a_cluster_nothing_is_killed():
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
     (tmp_path / "agent.toml").write_text('name = "mine"')
     of_agent = "--", "-config", "agent.toml", "-meta=rack=r1"
@@ -184,7 +183,6 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 def test_the_agent_of_up_finds_relative_paths_in_the_callers_folder(tmp_path):
     (tmp_path / "msgspec.py").write_text("raise SystemExit('a module of the user')")
     of_agent = "--", "-data-dir=mine"
@@ -207,7 +205,6 @@ def exported_token(up):
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 def test_up_with_acls_runs_both_kinds_of_nodes_and_survives_a_restart(tmp_path):
     flags = "-node", "-nodes=2", "-data-dir=kept"
     with running_up(tmp_path, "-acl", *flags) as up:
@@ -235,7 +232,6 @@ def test_up_with_acls_runs_both_kinds_of_nodes_and_survives_a_restart(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.unforked
 def test_the_variable_for_acls_gives_nodes_a_token_and_a_foreign_token_is_named(
     tmp_path,
 ):
@@ -312,7 +308,6 @@ def test_a_rehearsal_takes_the_folder_of_a_wiped_cluster(tmp_path):
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 def test_up_from_a_nomad_snapshot_keeps_no_secrets_and_survives_a_restart(tmp_path):
     kept, dc1 = tmp_path / "kept", '-filter=Datacenter == "dc1"'
     flags = "-servers=1", f"-data-dir={kept}"
@@ -354,4 +349,5 @@ def test_up_from_a_nomad_snapshot_keeps_no_secrets_and_survives_a_restart(tmp_pa
         assert "0 up, 1 silent" in up.output()
         assert run_command(["local", "revive", dc1, address]).code == 0
         until(lambda: client.jobs.summary("web").summary["g"].running == 3)
-        assert len(up.descendants()) == 2  # the server, and the shell that ends it
+        (server,) = (one for one in up.descendants() if "nodestate" in one.cmdline())
+        assert server.cmdline()[3] == "agent"

@@ -68,7 +68,6 @@ def terminal(request, tmp_path, monkeypatch, capsys):
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 @pytest.mark.parametrize("terminal", [3], indirect=True)
 def test_a_cluster_is_isolated_killed_and_healed_and_ctrl_c_stops_all(terminal):
     do = terminal.do
@@ -107,7 +106,6 @@ def test_a_cluster_is_isolated_killed_and_healed_and_ctrl_c_stops_all(terminal):
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 def test_lab_up_outlives_its_last_server_and_heal_starts_that_server(terminal):
     up = terminal.up()
 
@@ -122,7 +120,6 @@ def test_lab_up_outlives_its_last_server_and_heal_starts_that_server(terminal):
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 def test_data_outlives_a_killed_up_command_and_fresh_wipes_it(terminal):
     with SyncClient(terminal.servers[0].url) as client:
         up = terminal.up()
@@ -143,7 +140,6 @@ def test_data_outlives_a_killed_up_command_and_fresh_wipes_it(terminal):
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 def test_a_server_that_does_not_start_is_reported_with_its_log(terminal):
     path = terminal.servers[0].config_path
     path.write_text("propose_timeout_s = 99\n" + path.read_text())
@@ -154,7 +150,6 @@ def test_a_server_that_does_not_start_is_reported_with_its_log(terminal):
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 def test_down_also_stops_a_server_that_was_started_by_hand(terminal):
     server = ServerProcess(terminal.servers[0])
     server.start()

@@ -17,7 +17,7 @@ from nodestate.client import SyncClient
 from nodestate.local.processes import tied_group
 from tests.local.running import NODESTATE, running_up
 
-pytestmark = [pytest.mark.release, pytest.mark.unforked]
+pytestmark = pytest.mark.release
 
 WORKLOAD = Workload(clients=4, operations_per_s=40, nodes=12, watchers=0)
 KEEPS_NODES_ELIGIBLE = """

@@ -69,7 +69,6 @@ def digest_of(state):
 
 
 @pytest.mark.release
-@pytest.mark.unforked  # `local` finds the cluster by its command lines
 def test_local_log_and_operator_journal_work_during_writes_and_compaction(tmp_path):
     settings = {f"NODESTATE_{name.upper()}": str(x) for name, x in SETTINGS.items()}
     directories = {f"server{n}": tmp_path / f"data/server{n}" for n in (1, 2, 3)}

@@ -20,7 +20,7 @@ from tests.cli.conftest import run_command
 from tests.local.running import DONE_S, NODESTATE, is_alive, running_up
 from tests.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.unforked]
+pytestmark = pytest.mark.slow
 NUMBERS = itertools.count()
 TIME = r"\d\d:\d\d:\d\d\.\dZ"
 

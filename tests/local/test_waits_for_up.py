@@ -12,7 +12,7 @@ from tests.cli.conftest import run_command
 from tests.local.running import DONE_S, running_up
 from tests.waiting import WORK_DEADLINE_S, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.unforked]
+pytestmark = pytest.mark.slow
 
 HELD_UP = """
 import pathlib, runpy

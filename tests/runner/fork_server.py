@@ -3,14 +3,14 @@
 A server needs half a second for its imports, and the tests start hundreds. While `forking`
 lasts, `subprocess.Popen` hands `python -m nodestate …` to a fork server. The fork is the
 caller's own child, with the arguments, directory, environment, files and process group that
-it was given: it is waited for, frozen and killed like any other. Only `/proc` shows the fork
-server's command line. Whatever a fork could not honour is started in the ordinary way.
+it was given: it is waited for, found in `/proc`, frozen and killed like any other. Whatever a
+fork could not honour is started in the ordinary way. A fork of `up` forks its servers too, from
+a fork server of its own, so those servers get the same results from `hash`.
 """
 
 import atexit
 import contextlib
 import ctypes
-import functools
 import inspect
 import json
 import os
@@ -35,12 +35,17 @@ READ_AT_START = ("PYTHON", "LANG", "LC_", "LD_", "TZ", "TMPDIR", "SSL_", "COVERA
 """Prefixes of the environment variables that are read at start-up, too early for a fork."""
 REQUEST_BYTES_MAX = 1 << 17
 ANSWER_S_MAX = 120
+ARGUMENT_BYTES_MAX = 1 << 10
+ENVIRONMENT_BYTES_MAX = 1 << 15
+"""The room that a fork has for showing its arguments and its environment in `/proc`."""
 
 _PR_SET_CHILD_SUBREAPER = 36
 # The environment as tests/conftest.py leaves it.
 _ENVIRONMENT = {k: v for k, v in os.environ.items() if k != "PYTHONDONTWRITEBYTECODE"}
 _execute_child = subprocess.Popen._execute_child
 _one_by_one = threading.Lock()
+_connections = {}
+"""The connection to each fork server, by its number. A fork server ends when that is closed."""
 
 
 @contextlib.contextmanager
@@ -91,6 +96,8 @@ def _is_forkable(given, environment, directory):
         and not any(given[name] for name in ("executable", "preexec_fn", "pass_fds"))
         and all(given[name] is None for name in ("uid", "gid", "gids"))
         and given["umask"] < 0
+        and len(_joined(words)) <= ARGUMENT_BYTES_MAX
+        and len(_variables(environment)) <= ENVIRONMENT_BYTES_MAX
         and _read_at_start(environment) == _read_at_start(_ENVIRONMENT)
         # `-m` would find another checkout's package there.
         and (directory == ROOT or not (directory / "nodestate").exists())
@@ -102,15 +109,24 @@ def _read_at_start(environment):
     return {k: v for k, v in environment.items() if k.startswith(READ_AT_START)}
 
 
-@functools.cache
-def _fork_server(_number):
-    """Return the connection to a new fork server, which ends when that is closed."""
+def _joined(words):
+    return b"".join(os.fsencode(word) + b"\0" for word in words)
+
+
+def _variables(environment):
+    return _joined(f"{k}={os.fsdecode(v)}" for k, v in environment.items())
+
+
+def _fork_server(number):
+    """Return the connection to a fork server, which is started at its first use."""
+    if number in _connections:
+        return _connections[number]
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with theirs:
         os.posix_spawn(
             sys.executable,
-            [sys.executable, "-P", __file__],
-            _ENVIRONMENT,
+            [sys.executable, "-P", __file__, "-" * ARGUMENT_BYTES_MAX],
+            _ENVIRONMENT | {"ROOM": "-" * ENVIRONMENT_BYTES_MAX},
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, theirs.fileno(), 0),
                 (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
@@ -118,7 +134,29 @@ def _fork_server(_number):
         )
     ours.settimeout(ANSWER_S_MAX)
     atexit.register(ours.close)
+    _connections[number] = ours
     return ours
+
+
+def _branch_off_fork_server():
+    """Fork a fork server for this process. Return its end of the connection in that server only.
+
+    The tests' fork servers will not do: a process can join a group only in its own session.
+    """
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    if os.fork() == 0:
+        ours.close()
+        os.setpgid(0, 0)  # Ctrl-C and Ctrl-Z are not meant for the fork server
+        # An open pipe would keep the caller's reader waiting.
+        nothing = os.open(os.devnull, os.O_RDWR)
+        for number in range(3):
+            os.dup2(nothing, number)
+        os.close(nothing)
+        return theirs
+    theirs.close()
+    ours.settimeout(ANSWER_S_MAX)
+    _connections.update(dict.fromkeys(range(FORK_SERVERS), ours))
+    return None
 
 
 def _fork(connection, request, files):
@@ -140,7 +178,8 @@ def load_ahead(arguments):
 
     with loading():
         find(arguments)
-        if arguments[:1] == ["agent"]:
+        if arguments[:1] in (["agent"], ["up"]):
+            find(["agent"])
             import_module("nodestate.server.server")
             import_module("nodestate.local.switched")
             import_module("nodestate.languages.query.expressions").prepare()
@@ -151,13 +190,12 @@ def load_ahead(arguments):
             import_module("nodestate.languages.hcl.grammar")._parser()
 
 
-def serve():
+def serve(connection):
     """Fork for each request, until the input ends."""
-    connection = socket.socket(fileno=os.dup(0))
     while True:
         message, files, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 3)
         if not message:
-            return
+            os._exit(0)
         request = json.loads(message)
         load_ahead(request["words"][1:])
         if (parent := os.fork()) == 0:
@@ -176,19 +214,40 @@ def serve():
         connection.send(b"0")
 
 
+def _show_in_proc(words, environment):
+    """Overwrite the memory from which `/proc` reads this process's arguments and environment.
+
+    `nodestate local` finds a cluster's processes by their arguments.
+    """
+    fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
+    start, end, variables_start, variables_end = map(int, fields[45:49])
+    # Slashes before the program's path change nothing. Zeros at the end would be empty arguments.
+    arguments = _joined([sys.executable, "-m", *words]).rjust(end - start, b"/")
+    ctypes.memmove(start, arguments, len(arguments))
+    variables = _variables(environment).ljust(variables_end - variables_start, b"\0")
+    ctypes.memmove(variables_start, variables, len(variables))
+
+
 def _become(connection, files, *, words, directory, environment, is_new_session, group):
     for number, file in enumerate(files):
         os.dup2(file, number)
         os.close(file)
-    with connection:
-        if is_new_session:
-            os.setsid()
-        if group >= 0:
-            os.setpgid(0, group)
-        os.chdir(directory)
-        connection.send(b"%d" % os.getpid())
+    if is_new_session:
+        os.setsid()
+    if group >= 0:
+        os.setpgid(0, group)
+    os.chdir(directory)
+    # After this, the C library no longer reads the memory that `_show_in_proc` overwrites.
     os.environ.clear()
     os.environ.update(environment)
+    is_up = words[1:2] == ["up"]
+    if is_up and (inner := _branch_off_fork_server()):
+        connection.close()
+        serve(inner)
+        return
+    _show_in_proc(words, environment)
+    with connection:
+        connection.send(b"%d" % os.getpid())
     # The inherited streams remember whether their files were terminals, or seekable.
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         old = getattr(sys, name)
@@ -201,7 +260,8 @@ def _become(connection, files, *, words, directory, environment, is_new_session,
     sys.argv = words
     sys.path.insert(0, directory)
     try:
-        runpy.run_module(words[0], run_name="__main__", alter_sys=True)
+        with forking() if is_up else contextlib.nullcontext():
+            runpy.run_module(words[0], run_name="__main__", alter_sys=True)
     except SystemExit as ending:
         # End as Python does, but without freeing all modules: that would copy most of the memory.
         threading._shutdown()
@@ -212,4 +272,4 @@ def _become(connection, files, *, words, directory, environment, is_new_session,
 
 
 if __name__ == "__main__":
-    serve()
+    serve(socket.socket(fileno=os.dup(0)))

@@ -11,7 +11,8 @@ import psutil
 import pytest
 
 from nodestate.local.processes import tied_group
-from tests.runner import fork_server
+from tests.local.running import is_alive, running_up
+from tests.waiting import until
 
 pytestmark = [
     pytest.mark.slow,
@@ -23,7 +24,7 @@ WAITING = [*NODESTATE, "job", "validate", "-"]
 
 
 def is_fork(process):
-    return fork_server.__file__ in psutil.Process(process.pid).cmdline()
+    return psutil.Process(process.pid).cmdline()[0].startswith("//")
 
 
 def test_a_fork_is_a_child_in_its_group_that_can_be_killed():
@@ -50,6 +51,24 @@ def test_a_fork_has_its_directory_environment_streams_and_exit_code(tmp_path):
 
     assert (ran.returncode, ran.stdout) == (1, b"")
     assert b"loud" in ran.stderr
+
+
+def test_proc_shows_the_arguments_and_the_environment_of_a_fork():
+    environment = {**os.environ, "NOMAD_REGION": "north"}
+    with subprocess.Popen(WAITING, stdin=subprocess.PIPE, env=environment) as process:
+        shown = psutil.Process(process.pid)
+        assert shown.cmdline()[1:] == WAITING[1:]
+        assert shown.environ() == environment
+        process.kill()
+
+
+def test_a_fork_of_up_forks_its_servers_and_leaves_no_process(tmp_path):
+    with running_up(tmp_path, "-servers=1") as up:
+        processes = up.descendants()
+        (server,) = (one for one in processes if "agent" in one.cmdline())
+        assert is_fork(server)
+
+    until(lambda: not any(map(is_alive, processes)))
 
 
 def test_a_changed_python_startup_variable_starts_a_process_without_the_fork_server():

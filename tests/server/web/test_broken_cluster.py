@@ -25,7 +25,7 @@ new MutationObserver(() => {
   if (parts.length) screens.add([...parts].map((one) => one.textContent).join("|"));
 }).observe(document, { subtree: true, childList: true, characterData: true });"""
 
-pytestmark = [pytest.mark.release, pytest.mark.unforked]
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(scope="module")

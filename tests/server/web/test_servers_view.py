@@ -134,7 +134,6 @@ def assert_agreement(up, page):
 
 
 @pytest.mark.release
-@pytest.mark.unforked
 def test_the_page_and_local_status_agree_on_each_fault_of_a_storm(up, own_page):
     page = own_page
     page.goto(f"{up.addresses.split(',')[0]}/ui/servers")
