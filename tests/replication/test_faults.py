@@ -142,7 +142,7 @@ def test_each_fault_has_its_tests():
     assert STOCK.keys() == LINES.keys() == FAULTS.keys()
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_faults_tests_fail_when_the_stock_behaviour_is_put_back(fault):
     trial = tried(Trial(fault), fault)

@@ -24,7 +24,6 @@ from cluster.workload.operations import (
     RestartTask,
     SetChecks,
 )
-from tests.runner import sweeps
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
 SEEDS = range(1, 41)
@@ -66,14 +65,20 @@ EFFECTS = {
 }
 
 
-@pytest.mark.release
-@pytest.mark.sweep
-def test_real_agents_break_no_promise_and_each_kind_of_fault_takes_effect():
-    verdicts = play_seeds(sweeps.sliced(SEEDS), 0, AGENTS)
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(SEEDS[:10], id="some", marks=pytest.mark.slow),
+        pytest.param(SEEDS, id="all", marks=pytest.mark.release),
+    ],
+)
+def test_real_agents_break_no_promise_and_each_kind_of_fault_takes_effect(seeds):
+    verdicts = play_seeds(seeds, 0, AGENTS)
     counts = sum((Counter(one.counts) for one in verdicts), Counter())
 
     assert [(one.seed, one.violations) for one in verdicts if one.violations] == []
-    if len(verdicts) == len(SEEDS):
+    assert counts["runs taken up"] > 0
+    if seeds == SEEDS:
         assert EFFECTS - {name.partition(":")[0] for name in counts} == set()
 
 

@@ -127,7 +127,7 @@ def calls_until_limit(text):
     return calls
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", COSTLY)
 def test_costly_work_reaches_the_limit_about_as_soon_as_plain_work(name):

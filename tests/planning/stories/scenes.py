@@ -94,12 +94,16 @@ SILENCES = {
 }
 
 
+DEEP = "service-plain"
+"""The scene of nodes that is played with three events without `--release` too."""
+
+
 def _of_nodes(name, **fields):
     """Return a scene in which all events of nodes and tasks meet in races."""
     return Scene(
         f"nodes-{name}",
         (*NODE_EVENTS, *TASK_EVENTS, timer),
-        depth=2,
+        depth=3 if name == DEEP else 2,
         depth_max=3,
         has_races=True,
         **({"rooms": (2, 1)} | fields),
@@ -123,8 +127,7 @@ _OF_NODES = (
 def _of_jobs(name, **fields):
     """Return a scene in which each change of the job races with each other event."""
     events = (*JOB_EVENTS, *NODE_EVENTS, *TASK_EVENTS, timer)
-    depth = 2 if name == "service" else 1  # the others are alike, and as costly
-    return Scene(f"jobs-{name}", events, depth, depth_max=2, has_races=True, **fields)
+    return Scene(f"jobs-{name}", events, depth=2, depth_max=2, has_races=True, **fields)
 
 
 _OF_JOBS = (
