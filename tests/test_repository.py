@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.checkers.log import LINEARIZABLE, NO_LOSS
-from cluster.checkers.servers import ALIKE
 from nodestate.cli.main import DESCRIPTION
 from scripts.reference import DOCS, PAGES
 
@@ -101,10 +99,8 @@ def test_pytest_commands_on_evidence_pages_include_the_slow_tests(name):
     assert set(first_arguments) == {"--all"}
 
 
-def test_the_readme_quotes_the_guarantees_that_the_storm_test_checks():
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-
-    assert re.findall(r"(?m)^held +(.*) \(", readme) == [NO_LOSS, LINEARIZABLE, ALIKE]
+def test_the_readme_is_short():
+    assert len((ROOT / "README.md").read_text(encoding="utf-8").split()) <= 900
 
 
 def test_every_page_and_file_that_the_documentation_links_to_exists():

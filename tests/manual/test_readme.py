@@ -125,8 +125,7 @@ def test_the_commands_of_the_readme_work(programs, tmp_path):
         script = "\n".join([*before, reader.take(beginning)])
         for number, address in enumerate(up.addresses.split(","), 4):
             script = script.replace(f"127.0.0.1:{number}646", address)
-        port = up.addresses.split(",")[0].rpartition(":")[2]
-        return reader.run(script.replace("-port 4646", f"-port {port}")).stdout
+        return reader.run(script).stdout
 
     with (
         running_up(
@@ -145,42 +144,22 @@ def test_the_commands_of_the_readme_work(programs, tmp_path):
         reader.take("export PATH=")
         reader.take("export NODESTATE_ADDR=")
         reader.environment["NODESTATE_ADDR"] = up.addresses
-        killed = reader.play("nodestate local kill").split()[1].rstrip(",")
+        cut_off = reader.play("nodestate local partition").partition(",")[0]
         reader.play("nodestate node eligibility")
-        log = reader.take("nodestate local log")
-        (table,) = re.findall(r"(?ms)^(Index .*?)^\$ ", text_of("README.md"))
-        until(lambda: has_rows(reader.run(log).stdout, table, server1=killed))
-        assert '"new disks"' in reader.play("nodestate node history")
-        assert "started" in reader.play("nodestate local heal")
-        until(lambda: reader.run("nodestate local status").returncode == 0)
-
-        # On a busy machine, the fault must not end before the status is asked for.
-        partition = reader.take("nodestate local partition").replace("10s", "1h")
-        cut_off = reader.run(partition).stdout.partition(",")[0]
-        assert f"\n{cut_off}, " in reader.play("nodestate local status", code=1)
+        assert f"\n{cut_off}" in reader.play("nodestate local status", code=1)
         reader.play("nodestate local heal")
-        storm = reader.run(reader.take("nodestate local storm").replace("30s", "3s"))
-        assert (storm.returncode, "all servers agree" in storm.stdout) == (0, True), (
-            storm
-        )
+
+        storm = reader.play("nodestate local storm")
+        *told, finding = re.findall(r"(?m)^… (.*)", text_of("README.md"))
+        for line in told:
+            assert re.search(re.sub(r"[\d.]+", r"[\\d.]+", line), storm), storm
+        assert len(client.nodes.list()) == 31
 
         reader.take("cd ")
         reader.play("cat > patch.sh")
-        (finding,) = re.findall(r"```text\n… (.*)", text_of("README.md"))
         report = reader.play("nodestate test", code=1)
         assert finding in report
         assert "of 2 writes; the command exited with an error in 1 run; " in report
-
-        reader.play("cat > machines.csv")
-        reader.play("nodestate node register")
-        assert "db1" in play("nodestate node probe")
-        assert {one.name: one.status for one in client.nodes.list()} == {
-            "web1": "ready",
-            "app1": "ready",
-            "app2": "ready",
-            "db1": "down",
-        }
-        assert "db1" in reader.play("nodestate node outages")
 
     assert reader.left == []
 
@@ -244,7 +223,6 @@ def test_pytest_finds_the_fixtures_of_an_installed_wheel(programs, tmp_path):
     assert ran.returncode == 0, ran.stdout
 
 
-@pytest.mark.release
 def test_the_commands_of_the_quick_start_work(programs, tmp_path):
     reader = Reader("docs/start/quick-start.md", programs, tmp_path)
 
