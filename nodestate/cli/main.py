@@ -37,9 +37,10 @@ lazy from nodestate.cli import overview
 __all__ = ["main"]
 
 DESCRIPTION: Final = """\
-nodestate keeps a live record of your machines: which are up, which may take
-work, and who changed what. It is HashiCorp Nomad's Nodes API in Python, with
-event-sourced state in a replicated log built on parts of PySyncObj."""
+With nodestate, you run HashiCorp Nomad's Nodes API on replicated servers on
+your own machine, break them on purpose, and build tools that survive the
+faults. The API records which machines are up, which may take work, and who
+changed what."""
 
 # Faster imports. These tricks change process-wide state, so only commands use them, never
 # library code.
