@@ -37,10 +37,9 @@ lazy from nodestate.cli import overview
 __all__ = ["main"]
 
 DESCRIPTION: Final = """\
-With nodestate, you run HashiCorp Nomad's Nodes API on replicated servers on
-your own machine, break them on purpose, and build tools that survive the
-faults. The API records which machines are up, which may take work, and who
-changed what."""
+With nodestate, you run HashiCorp Nomad's Nodes API on three replicated local
+servers, break them on purpose, and build tools that survive the faults. The
+API records which machines are up, which may take work, and who changed what."""
 
 # Faster imports. These tricks change process-wide state, so only commands use them, never
 # library code.
