@@ -97,7 +97,6 @@ def test_a_rack_outage_shows_in_the_timeline_the_node_view_and_the_history(
     server.set_meta("db0", {"owner": "Ada"})
     nodes.heartbeat_external(down=["db10"])
     expect(main(page)).to_contain_text("1 of 29 nodes is down")
-    page.clock.fast_forward(6000)
     expect(groups).to_have_count(4)
     nodes.heartbeat_external(down=["db0"])
     expect(own).to_contain_text("in 2 outages")

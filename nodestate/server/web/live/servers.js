@@ -68,9 +68,10 @@ export const confirmedAt = () =>
 export const isLeaderless = () => !hasLeader;
 export const isCutOff = () =>
   session.lostAt > 0 && Date.now() - session.lostAt > LOST_NOTICE_MS;
-export const isStreamOverdue = () => Date.now() - session.heardAt > OVERDUE_MS;
-export const isOverdue = () =>
-  session.phase === "live" && Date.now() - Math.max(confirmedAt(), shownAt) > OVERDUE_MS;
+const isOld = (at) =>
+  session.phase === "live" && Date.now() - Math.max(at, shownAt) > OVERDUE_MS;
+export const isStreamOverdue = () => !document.hidden && isOld(session.heardAt);
+export const isOverdue = () => isOld(confirmedAt());
 /** Whether the cluster may have changed without the page hearing of it. */
 export const mayBeOld = () => isLeaderless() || isCutOff() || isOverdue();
 /** What `nodestate doctor` shows: the rules are the server's. */

@@ -39,22 +39,24 @@ export function useRecord(path, query, version, options = {}) {
     const { signal } = unmounted;
     // An agent's answer is of no entry, and may take minutes.
     const isOfLog = !path.startsWith("/v1/client/");
+    // The page follows no events of variables, and each read of their values is audited.
+    const hasEvents = isOfLog && !path.startsWith("/v1/var");
     /** The last entry that the answer in sight has; null before the first answer. */
     let shownIndex = null;
     async function keepCurrent() {
       for (let shown = null; !signal.aborted; await sleep(REREAD_MS)) {
+        if (document.hidden) continue;
         const index = isOfLog ? copiedIndex() : 0;
+        const lag = { index, at: Math.min(Date.now(), session.heardAt) };
+        const noteLag = () => index && !lags.has(signal) && lags.set(signal, lag);
         // An overdue stream may yet bring an old change. So the record is as old as the stream,
         // until the record is read after the stream has caught up.
-        const awaitsStream = index > 0 && isStreamOverdue();
-        if (awaitsStream) lags.set(signal, { index, at: session.heardAt });
+        const awaitsStream = hasEvents && isStreamOverdue();
         const isDue = shown !== wanted.current || (lags.has(signal) && !awaitsStream);
-        if (!isDue || document.hidden) continue;
+        if (shownIndex !== null && (isDue || awaitsStream)) noteLag();
+        if (!isDue) continue;
         shown = wanted.current;
         const startedAt = performance.now();
-        const lag = { index, at: Date.now() };
-        const noteLag = () => index && !lags.has(signal) && lags.set(signal, lag);
-        if (shownIndex !== null) noteLag();
         let applied = Infinity;
         const onApplied = (own) => (applied = own);
         function show(answer) {
