@@ -1,4 +1,4 @@
-"""nodestate keeps a live record of your machines, and serves it as Nomad's Nodes API.
+"""nodestate is Nomad's Nodes API as a service of its own: a live record of machines.
 
 It is a replicated state machine. Each server has a full copy of the state, called its replica.
 

@@ -143,6 +143,7 @@ def test_a_data_directory_deleted_during_shutdown_is_not_recreated(tmp_path):
 
 
 @pytest.mark.release
+@pytest.mark.unforked  # a fork only imitates the interpreter's last flush
 @pytest.mark.parametrize(
     ("words", "code"),
     [

@@ -91,7 +91,7 @@ async def _clear(session: Session, client: Client, node: str, condition: str) ->
     written = await client.nodes.clear_condition(found.id, condition)
     # Clearing a condition that is already gone succeeds, so that a script can repeat the command.
     # But if the node has other conditions, the name is probably mistyped: "cleared" would then
-    # hide that the node is still unhealthy.
+    # hide that the node may still be unhealthy.
     if not written.index and found.conditions and found.condition(condition) is None:
         known = ", ".join(found.conditions)
         raise CommandError(

@@ -371,8 +371,8 @@ async def restore_snapshot(call: HttpCall) -> Reply:
             call.warn(text)
         if may_write_with(backend.view.state(), retired):
             # The snapshot has made a retired root key active again. A restore normally prevents
-            # that (`keep_rotation`), but a state from before `ROTATIONS_VERSION` cannot record
-            # the rotation. So the operator must rotate again.
+            # that (`keep_rotation`), but not if the snapshot's or the cluster's state version is
+            # too old for that. So the operator must rotate again.
             call.warn(ROTATION_UNDONE)
         if max(uploaded.state.indexes.values()) > begun_index:
             call.warn(INDEXES_LOWERED)
