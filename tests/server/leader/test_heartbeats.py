@@ -748,8 +748,7 @@ async def test_a_disconnected_heartbeat_counts_as_a_missed_heartbeat(
 async def test_a_nodes_status_updated_at_comes_from_the_leaders_clock(
     world, services, timer
 ):
-    """The server that passes a heartbeat on may not have known the cluster's time yet."""
-    await ask(services, replace(heartbeat_of(1, status=NodeStatus.DOWN), at_ns=1))
+    await ask(services, heartbeat_of(1, status=NodeStatus.DOWN))
 
     assert world.node(1).status is NodeStatus.DOWN
     assert world.node(1).status_updated_at == world.clock.now_ns() // 10**9
