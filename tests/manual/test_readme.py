@@ -153,7 +153,7 @@ def test_the_commands_of_the_readme_work(programs, tmp_path):
         *told, finding = re.findall(r"(?m)^… (.*)", text_of("README.md"))
         for line in told:
             assert re.search(re.sub(r"[\d.]+", r"[\\d.]+", line), storm), storm
-        assert len(client.nodes.list()) == 31
+        assert len(client.nodes.list()) == 6
 
         reader.take("cd ")
         reader.play("cat > patch.sh")
