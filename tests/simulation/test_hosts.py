@@ -26,7 +26,8 @@ from cluster.workload.operations import (
 )
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
-SEEDS = range(1, 41)
+SEEDS = [*range(1, 41), 75]
+"""Only the last of these seeds has a task that ends during a hang."""
 EFFECTS = {
     "agents ended by power_cut",
     "agents ended by reboot",
