@@ -234,7 +234,11 @@ def back(world):
 
 def _return(number, world):
     world.machines[number] = Machine.UP
-    world.set_status(number, NodeStatus.READY).hear(number)
+    if any(world.tasks.get(one.id) is Task.AWAITS_BOOT for one in world.on(number)):
+        _start_agent(number, world)  # only a new agent starts a killed task again
+    else:
+        world.set_status(number, NodeStatus.READY)
+    world.hear(number)
 
 
 def back_with_report(world):
@@ -322,8 +326,13 @@ def crash(world):
 
 
 def _crash(number, world):
-    """Lose the tasks without a hold or a missed heartbeat, and register as a new agent does."""
+    """Lose the tasks without a hold or a missed heartbeat."""
     world.switch_off(number, Machine.UP, Task.AWAITS_BOOT)
+    _start_agent(number, world)
+
+
+def _start_agent(number, world):
+    """Register as a new agent does, and start the tasks that the servers want."""
     world.add(replace(world.node(number), status=NodeStatus.INITIALIZING))
     world.set_status(number, NodeStatus.READY).obey()
 
