@@ -26,8 +26,8 @@ def search(
 ) -> Steps[Choice]:
     """Choose a node among those that `is_withheld` lets pass.
 
-    A replacement goes to a node that cannot receive its disk only if no other has room, and no
-    drain of the disk's node is waiting for the copy.
+    A replacement goes to a node that cannot receive its disk only if no other has room, no node
+    that can have the disk has just returned, and no drain of the disk's node is waiting for the copy.
     """
     previous, disk = request.previous, request.group.ephemeral_disk
     holder = holder_of(state, previous) if previous and disk.migrate else None
@@ -61,10 +61,13 @@ def search(
         return (yield from choose(None))
     drain = None if source.is_silent else source.drain_strategy
     is_held_back = drain is not None and not is_forced(drain, now_ns)
-    if is_held_back or copy_method(source, has_acls=selector.has_acls):
+    has_just_returned = preferred is None
+    can_send = copy_method(source, has_acls=selector.has_acls)
+    if is_held_back or has_just_returned or can_send:
         choice = yield from choose(source)
         reasons = choice.metrics.constraint_filtered or ()
-        if choice.selected or is_held_back or DISK_CANNOT_FOLLOW not in reasons:
+        must_wait = is_held_back or JUST_RETURNED in reasons
+        if choice.selected or must_wait or DISK_CANNOT_FOLLOW not in reasons:
             return choice
     return (yield from choose(None))
 

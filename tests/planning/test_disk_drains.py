@@ -787,6 +787,14 @@ def test_a_node_with_the_data_that_has_just_returned_waits_for_the_silent_receiv
     assert [home(one) for one in cluster.after(1).live()] == [0]
 
 
+def test_work_waits_for_the_returned_node_with_its_data_rather_than_start_empty():
+    cluster = Copying(machine(1), machine(2, NOMADS_AGENT)).lose(0).rest()
+    cluster.set_status(0, NodeStatus.READY).rest()
+
+    assert not cluster.lose(1).rest().after(29).live()
+    assert [home(one) for one in cluster.after(1).live()] == [0]
+
+
 def test_after_a_failed_copy_the_replacement_returns_to_its_data():
     cluster = Copying(machine(1)).drain(0).rest().stop_drain(0, mark_eligible=True)
 
