@@ -18,7 +18,6 @@ from nodestate.jobspec.features import DISK_MIGRATION, features_of
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
-    LOST,
     STARTS_EMPTY,
     Allocation,
     has_attempts_left,
@@ -215,7 +214,7 @@ def _runs_again(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
     if ended.is_server_terminal:
         may_retry = policy is None or policy.unlimited or policy.attempts > 0
         is_given_up = ended.is_migrating and not may_retry
-        is_done = ended.client_status == LOST and have_tasks_succeeded(state, ended)
+        is_done = have_tasks_succeeded(state, ended)
         return not (is_given_up or is_done or is_work_over(state, ended))
     if ended.job_version < job.version:
         return False

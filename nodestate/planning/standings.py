@@ -150,7 +150,7 @@ def classify(
             del sets.vacated[allocation.name]
         if allocation.is_terminal:
             _classify_terminal(inputs, job, group, allocation, sets)
-        elif _has_succeeded_unheard(inputs, job, allocation):
+        elif _has_succeeded_already(inputs, job, allocation):
             sets.kept.append(allocation)
             if not _is_awaited(inputs, allocation):
                 sets.lost.append(allocation)
@@ -177,11 +177,14 @@ def classify(
     return sets
 
 
-def _has_succeeded_unheard(inputs: ReconcilerInput, job: Job, one: Allocation) -> bool:
-    """Say whether batch work is done, although its node fell silent before the last report."""
+def _has_succeeded_already(inputs: ReconcilerInput, job: Job, one: Allocation) -> bool:
+    """Say whether batch work is done, although it was stopped or fell silent before its end.
+
+    What the agent reports later, such as a failed poststop task, does not undo that.
+    """
     return (
         job.type.runs_to_completion
-        and (one.is_unknown or _is_lost(inputs, one))
+        and (one.is_unknown or one.is_server_terminal or _is_lost(inputs, one))
         and one.version_key == version_key(job)
         and not one.next_allocation
         and have_tasks_succeeded(inputs.view, one)
@@ -237,7 +240,7 @@ def _classify_terminal(
         is_current = allocation.job_version == job.version
         if is_current and is_work_over(inputs.view, allocation):
             sets.ended.append(allocation)  # it finished before it was stopped
-    elif _has_succeeded_unheard(inputs, job, allocation):
+    elif _has_succeeded_already(inputs, job, allocation):
         sets.ended.append(allocation)
     elif _is_lost(inputs, allocation) and inputs.stopped_at_ns(allocation):
         sets.vacated[allocation.name] = allocation

@@ -9,6 +9,7 @@ from operator import methodcaller
 
 from msgspec.structs import replace
 
+from nodestate.model.allocation import TaskState
 from nodestate.model.command import (
     MarkAllocations,
     PromoteDeployment,
@@ -23,6 +24,7 @@ from tests.planning.stories.world import (
     Machine,
     Task,
     is_canary,
+    is_known_as_dead,
     label,
     revision_of,
 )
@@ -249,6 +251,17 @@ def back_with_report(world):
             for task in (Task.FINISHED, Task.FAILED):
                 text = f"{name} returns and reports a task as {task.name.lower()}"
                 yield text, partial(_report, number, task)
+        for one in world.on(number):
+            is_done = world.tasks.get(one.id) is Task.FINISHED and is_known_as_dead(one)
+            if is_done and one.client_status == "lost":
+                text = f"{name} returns and reports a failed poststop task"
+                yield text, partial(_report_poststop_failure, one)
+
+
+def _report_poststop_failure(one, world):
+    states = one.task_states | {"poststop": TaskState(state="dead", failed=True)}
+    world.report(one, client_status="failed", task_states=states)
+    _report(home(one), None, world)
 
 
 def _report(number, task, world):
@@ -371,7 +384,7 @@ def end_unheard(world):
     """Report a batch task's end, and fall silent before the report of the allocation's end."""
     heard = [x for x in world.running() if world.machines[home(x)] is Machine.UP]
     for one in _chosen(world, heard) if world.scene.is_batch else ():
-        # A task that its agent has killed starts again if the node takes the work back.
+        # A killed task starts again under a new agent, if the node takes the work back.
         for task, end in ((Task.FINISHED, "finishes"), (Task.AWAITS_BOOT, "is killed")):
             text = f"the task of {label(one)} {end} and its node falls silent"
             yield text, partial(_end_unheard, one.id, task)
