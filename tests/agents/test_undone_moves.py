@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import os
 import shutil
 import zlib
 
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 
 from nodestate.agents.host import cleaning, disk_pages
 from nodestate.agents.host.disk_pages import Page
-from nodestate.agents.host.handovers import CONSENT_FILE, Heirs
+from nodestate.agents.host.handovers import CONSENT_FILE, TAKER_FILE, Heirs
 from nodestate.model.allocation import failure_text
 from nodestate.wire.disk_faults import DiskFault
 from nodestate.wire.nodes import DiskPage
@@ -90,6 +91,12 @@ async def receive(node, id_, previous, earlier_ids):
     await place(node, id_, previous)
 
 
+def lose_record(node, id_):
+    node.machine.reboot()
+    node.machine.store.damage(f"records/{id_}", "empty")
+    node.start()
+
+
 def writers(node, id_):
     return [one.allocation_id for one in node.machine.folders.written.get(id_, ())]
 
@@ -99,7 +106,7 @@ def failure(node, id_):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("meanwhile", ["reboot", "gc", "full disk"])
+@pytest.mark.parametrize("meanwhile", ["reboot", "gc", "full disk", "record lost"])
 @virtual
 async def test_an_old_copy_is_neither_used_nor_lent(node, tmp_path, meanwhile):
     snapshot = await run_first(node, tmp_path)
@@ -110,6 +117,8 @@ async def test_an_old_copy_is_neither_used_nor_lent(node, tmp_path, meanwhile):
     if meanwhile == "reboot":
         node.machine.reboot()
         node.start()
+    elif meanwhile == "record lost":
+        lose_record(node, FIRST)
     elif meanwhile == "gc":
         node.forget()
         await asyncio.sleep(2)
@@ -186,6 +195,38 @@ async def test_an_operators_consent_frees_the_old_copy_once(node, tmp_path, is_l
     else:
         assert (await lend(node, FIRST, NEWER, NEW)).page
         assert (await lend(node, FIRST, FURTHER)).taker_id == NEWER
+
+
+@virtual
+async def test_an_operators_consent_outlasts_the_agent(node, tmp_path):
+    snapshot = await move_away(node, tmp_path)
+    lose_record(node, FIRST)
+    (tmp_path / FIRST / CONSENT_FILE).touch()
+    restore(node, snapshot)
+    await asyncio.sleep(3)
+    assert node.status(FIRST) == "running"
+
+    lose_record(node, FIRST)
+    await asyncio.sleep(3)
+    assert (node.status(FIRST), len(node.machine.runs)) == ("running", 3)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    "spoil", [os.mkfifo, os.mkdir, lambda path: path.write_bytes(b'{"ID": "\xff')]
+)
+@virtual
+async def test_the_record_stands_in_for_a_spoilt_file_of_the_taker(
+    node, tmp_path, spoil
+):
+    await move_away(node, tmp_path)
+    (tmp_path / FIRST / TAKER_FILE).unlink()
+    spoil(tmp_path / FIRST / TAKER_FILE)
+    node.machine.reboot()
+    node.start()
+    await asyncio.sleep(3)
+
+    assert (await lend(node, FIRST, NEWER)).taker_id == AWAY
 
 
 @pytest.mark.sweep

@@ -133,7 +133,7 @@ class Collector:
         clock: Clock,
     ) -> None:
         self._lent = lent
-        self._handovers = Handovers(allocations, machine.folders)
+        self.handovers = Handovers(allocations, machine.folders)
         self._clock = clock
         self._machine = machine
         self._agent = agent
@@ -250,7 +250,7 @@ class Collector:
         await self.until_removed(*sources)
         latest_id = lineage.latest(reversed(sources))
         try:
-            sources = await self._handovers.usable(sources, latest_id, heirs)
+            sources = await self.handovers.usable(sources, latest_id, heirs)
             if self._faults.keys() & sources:
                 return DiskFault.REMOVED_IN_PART.page()
             page = await self._lent.page(sources, tasks, number, offset, limit)
@@ -263,17 +263,17 @@ class Collector:
             return DiskFault.OTHER.page(reason_of(error), may_pass=True)
         if not self._lent.is_sent(sources[-1]):
             return page
-        await self._handovers.record(sources, heirs)
+        await self.handovers.record(sources, heirs)
         return replace(page, earlier_ids=lineage.earlier_ids(latest_id))
 
     async def usable(self, sources: Sequence[str], latest_id: str) -> list[str]:
         """Return the sources that an allocation here may inherit, or raise `HandedOverError`."""
         await self.until_removed(*sources)
         try:
-            return await self._handovers.usable(sources, latest_id)
+            return await self.handovers.usable(sources, latest_id)
         except HandedOverError:
             # The servers need the old copy again, although they had once said otherwise.
-            self._lent.note_asked([x for x in sources if self._handovers.taker_of(x)])
+            self._lent.note_asked([x for x in sources if self.handovers.taker_of(x)])
             raise
 
     def is_lending(self) -> bool:
@@ -387,3 +387,4 @@ class Collector:
                 self._faults[id_] = str(error)
             else:
                 self._faults.pop(id_, None)
+                self.handovers.note_removed(id_)

@@ -4,12 +4,18 @@ A disk is *handed over* once its last page was sent to another node. From then o
 the taker's replacements may have the copy that stays here: the taker may yet fail before its start.
 Any other allocation can want that copy only if the servers have forgotten the move. It is refused
 until an operator has chosen between the copies.
+
+The taker is saved twice. The allocation's record outlasts the directory, and needs no new space on a
+full disk. `TAKER_FILE` lies beside the old copy, and outlasts the loss of the record.
 """
 
 import asyncio
+import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from nodestate.agents.host.allocation import HostAllocation
@@ -17,7 +23,11 @@ from nodestate.agents.host.lifecycle.record import Taker
 from nodestate.agents.host.machine import Folders
 from nodestate.agents.host.recorder import SAVE_S_MAX
 from nodestate.agents.host.threads import READERS, WRITERS
+from nodestate.agents.host.tree import Tree
+from nodestate.system.portable import sync_directory, writing_whole
 
+TAKER_FILE: Final = "handed-over.json"
+TAKER_BYTES_MAX: Final = 64 << 10
 CONSENT_FILE: Final = "use-this-copy"
 """An operator makes this file in an allocation's directory to undo its handover."""
 
@@ -41,18 +51,30 @@ class HandedOverError(Exception):
 
 
 class Handovers:
-    """Reads and sets `taker` in the records of finished allocations."""
+    """Reads and sets the takers of finished allocations' disks."""
 
     def __init__(
         self, allocations: Mapping[str, HostAllocation], folders: Folders
     ) -> None:
         self._allocations = allocations
         self._folders = folders
+        self._in_files: dict[str, Taker] = {}
         self._saves: set[asyncio.Task[None]] = set()
+
+    def load(self) -> None:
+        """Read the takers that earlier agents have saved beside the disks. Blocks."""
+        for path in self._folders.root.glob(f"*/{TAKER_FILE}"):
+            tree = Tree(path.parent)  # a task may have put anything there
+            with suppress(OSError, ValueError), tree.opened([TAKER_FILE]) as file:
+                text = os.read(file, TAKER_BYTES_MAX)
+                self._in_files[tree.root.name] = msgspec.json.decode(text, type=Taker)
+
+    def note_removed(self, id_: str) -> None:
+        self._in_files.pop(id_, None)
 
     def taker_of(self, id_: str) -> Taker | None:
         work = self._allocations.get(id_)
-        return work.record.taker if work else None
+        return (work.record.taker if work else None) or self._in_files.get(id_)
 
     async def usable(
         self, ids: Sequence[str], latest_id: str, heirs: Heirs | None = None
@@ -66,7 +88,7 @@ class Handovers:
         current = [one for one in ids if self.taker_of(one) in (None, taker)]
         if taker is None:
             return current
-        handed = [one for one in current if self.taker_of(one)]
+        handed = [one for one in current if self.taker_of(one)] or [latest_id]
         if heirs is not None and (taker.id in heirs.ids or not heirs.ids):
             await self.record(handed, heirs)
             return current
@@ -97,11 +119,26 @@ class Handovers:
         if heirs.ids and heirs.ids[0] not in self._allocations:
             taker = Taker(id=heirs.ids[0], node_name=heirs.node_name)
         saves = []
-        for work in filter(None, map(self._allocations.get, ids)):
-            if work.record.taker != taker:
+        for id_ in ids:
+            if self.taker_of(id_) != taker:
+                self._in_files.pop(id_, None)
+                self._in_files |= {id_: taker} if taker else {}
+                saves.append(asyncio.create_task(WRITERS.finish(self._write, id_)))
+            if (work := self._allocations.get(id_)) and work.record.taker != taker:
                 work.recorder.put(replace(work.record, taker=taker))
                 saves.append(asyncio.create_task(work.recorder.save()))
-                saves[-1].add_done_callback(self._saves.discard)
+        for save in saves:
+            self._saves.add(save)
+            save.add_done_callback(self._saves.discard)
         if saves:
-            self._saves.update(saves)
             await asyncio.wait(saves, timeout=SAVE_S_MAX)
+
+    def _write(self, id_: str) -> None:
+        path = self._folders.root / id_ / TAKER_FILE
+        with suppress(OSError):  # the record still has the taker
+            if (taker := self._in_files.get(id_)) is None:
+                path.unlink()
+                sync_directory(path.parent)
+            elif not self._folders.is_empty(id_):
+                with writing_whole(path, 0o644) as file:
+                    file.write(msgspec.json.encode(taker))

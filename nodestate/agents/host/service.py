@@ -533,6 +533,7 @@ class HostAgent:
 
     def _resume(self) -> None:
         """Resume the allocations that earlier agents recorded, without waiting for a server."""
+        self._collector.handovers.load()
         for id_ in recorded_ids(self._machine):
             file = RecordFile(self._machine, id_)
             if record := file.load(now_on(self._clock)):
