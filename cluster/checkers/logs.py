@@ -73,8 +73,9 @@ def read_logs(data_dirs: Iterable[Path]) -> list[Entry]:
 def read_log(data_dir: Path) -> list[Found]:
     command = [sys.executable, "-m", "nodestate", "operator", "journal", str(data_dir)]
     run = subprocess.run(command, capture_output=True, timeout=READ_S, check=False)
-    if run.returncode != 0:
+    if run.returncode == 1:
         raise LogError(f"{data_dir}: {run.stderr.decode(errors='replace').strip()}")
+    run.check_returncode()  # an interrupted reader has not judged the journal
     return list(parse_journal(run.stdout.splitlines()))
 
 

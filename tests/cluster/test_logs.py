@@ -2,13 +2,22 @@
 its checkers use.
 """
 
+import subprocess
 from collections.abc import Sequence
+from signal import SIGTERM
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
-from cluster.checkers.logs import Found, LogError, merge_logs, parse_journal, to_entries
+from cluster.checkers.logs import (
+    Found,
+    LogError,
+    merge_logs,
+    parse_journal,
+    read_log,
+    to_entries,
+)
 from cluster.history import NO_COMMAND, Change, Entry, Verb
 from cluster.simulation.sender import command_of
 from cluster.workload.clients import WEIGHTS
@@ -176,3 +185,16 @@ def test_a_merge_drops_an_older_log_that_shares_no_entry_with_the_newest():
 def test_two_entries_of_one_index_and_term_are_an_error():
     with pytest.raises(LogError, match="two servers differ"):
         merge_logs([[found(1), found(2)], [found(1), found(2, op="other")]])
+
+
+@pytest.mark.parametrize(
+    ("code", "error"), [(1, LogError), (-SIGTERM, subprocess.CalledProcessError)]
+)
+def test_only_a_reader_that_refuses_a_journal_blames_the_server(
+    monkeypatch, tmp_path, code, error
+):
+    ended = subprocess.CompletedProcess([], code, b"", b"")
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: ended)
+
+    with pytest.raises(error):
+        read_log(tmp_path)
