@@ -261,8 +261,11 @@ class InstanceJudge:
         # The job may have been scaled up first, in a version that the allocation never got.
         later = (x for x in self._state.history_of(job) if x.version > one.job_version)
         count_max = max([life.group.count, *(x.task_groups[0].count for x in later)])
-        if one.was_stopped_for(StopReason.NOT_NEEDED) and count < count_max:
-            # A scale-down may keep an instance with a higher index in place of this instance.
+        is_scaled_away = (
+            one.was_stopped_for(StopReason.NOT_NEEDED) and count < count_max
+        )
+        if is_scaled_away and not one.job_type.runs_to_completion:
+            # A service may keep an instance with a higher index in place of this instance.
             # Only a failed instance loses to one that awaits room.
             has_failed = one.client_status == FAILED
             kept = {
