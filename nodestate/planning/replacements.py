@@ -33,14 +33,11 @@ def search(
     holder = holder_of(state, previous) if previous and disk.migrate else None
     # After a failed copy, the data is still with the holder and not with `previous`.
     with_data = holder or previous
-    preferred = (
-        with_data.node_key if with_data and (disk.sticky or disk.migrate) else None
-    )
-    if preferred and previous and preferred != previous.node_key:
-        # The rule holds for a node with an older copy too: `previous` may have started on its own.
-        home = state.node(preferred)
-        if home and is_withheld and is_withheld(preferred, home):
-            preferred = None
+    home = with_data.node_key if with_data and (disk.sticky or disk.migrate) else None
+    # The rule holds for a node with an older copy too: `previous` may have started on its own.
+    node = state.node(home) if home and previous and home != previous.node_key else None
+    is_home_withheld = bool(home and node and is_withheld and is_withheld(home, node))
+    preferred = None if is_home_withheld else home
     penalised = failed_on(previous) if previous else frozenset()
 
     def choose(source: Node | None) -> Steps[Choice]:
@@ -61,9 +58,8 @@ def search(
         return (yield from choose(None))
     drain = None if source.is_silent else source.drain_strategy
     is_held_back = drain is not None and not is_forced(drain, now_ns)
-    has_just_returned = preferred is None
     can_send = copy_method(source, has_acls=selector.has_acls)
-    if is_held_back or has_just_returned or can_send:
+    if is_held_back or is_home_withheld or can_send:
         choice = yield from choose(source)
         reasons = choice.metrics.constraint_filtered or ()
         must_wait = is_held_back or JUST_RETURNED in reasons

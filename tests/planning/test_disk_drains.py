@@ -1,5 +1,7 @@
 """Tests what drains, placements and garbage collection do for a disk with `migrate`."""
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
@@ -34,8 +36,10 @@ from nodestate.planning.moves import disk_lacks
 from nodestate.planning.node_rules import step_command
 from nodestate.planning.preview import DrainSimulation, private_copy
 from nodestate.planning.receivers import Receivers
+from nodestate.planning.scheduling import Scheduling
 from tests.build import NOMADS_AGENT, OWN_AGENT, new_state, node_resources
 from tests.fsm.ruling import plan_rule, put_rule, report
+from tests.planning import clusters
 from tests.planning.clusters import roomy
 from tests.planning.doubting import IN_PLACE, PATIENT, Doubting, job
 from tests.planning.rolling import home, with_group
@@ -787,9 +791,14 @@ def test_a_node_with_the_data_that_has_just_returned_waits_for_the_silent_receiv
     assert [home(one) for one in cluster.after(1).live()] == [0]
 
 
-def test_work_waits_for_the_returned_node_with_its_data_rather_than_start_empty():
-    cluster = Copying(machine(1), machine(2, NOMADS_AGENT)).lose(0).rest()
-    cluster.set_status(0, NodeStatus.READY).rest()
+@pytest.mark.parametrize("holder", [OWN_AGENT, NOMADS_AGENT], ids=["sends", "cannot"])
+def test_work_waits_for_the_returned_node_with_its_data_rather_than_start_empty(
+    monkeypatch, holder
+):
+    with_acls = partial(Scheduling, fleet=FleetCache(acl_enabled=True))
+    monkeypatch.setattr(clusters, "Scheduling", with_acls)
+    cluster = Copying(machine(1), attributes=holder).lose(0).rest()
+    cluster.add(machine(2, NOMADS_AGENT)).set_status(0, NodeStatus.READY).rest()
 
     assert not cluster.lose(1).rest().after(29).live()
     assert [home(one) for one in cluster.after(1).live()] == [0]
