@@ -5,6 +5,7 @@ The page's clock stands still unless a test moves it, and the test sends the byt
 
 import json
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 from playwright.sync_api import expect
@@ -114,6 +115,52 @@ def test_a_stream_that_has_caught_up_leaves_its_records_old_until_they_are_read(
         one.continue_()
     page.unroute(f"**{path}?*")
     beat_until_live(page)
+
+
+def count_reads(page, path):
+    page.add_init_script(f"""{{
+      const send = fetch;
+      window.reads = 0;
+      window.fetch = (url, options) => {{
+        reads += new URL(url, location).pathname === {path!r};
+        return send(url, options);
+      }};
+    }}""")
+
+
+def set_hidden(page, is_hidden):
+    page.evaluate(
+        """(value) => {
+          Object.defineProperty(document, "hidden", { value, configurable: true });
+          document.dispatchEvent(new Event("visibilitychange"));
+        }""",
+        is_hidden,
+    )
+
+
+def hide_tab(page):
+    set_hidden(page, True)
+    page.clock.run_for(6000)
+    page.evaluate("held.length = 0")
+    set_hidden(page, False)
+    until(lambda: page.evaluate("held.length"))
+
+
+@pytest.mark.parametrize("delay", [hide_tab, partial(trickle, seconds=6)])
+def test_a_late_stream_causes_no_audited_read_of_a_variable(server, page, delay):
+    page.request.put(f"{server.url}/v1/var/db", data={"Items": {"password": "x"}})
+    confirm_probe(page)
+    count_reads(page, "/v1/var/db")
+    open_holding(page, server, STREAM, "/ui/variables/var/db@default")
+    until(lambda: run_beating(page, 100) or "password" in page.content())
+    run_beating(page, 1000)
+    read_count = page.evaluate("reads")
+
+    delay(page)
+    for _ in range(3):
+        run_beating(page, 1000)
+
+    assert page.evaluate("reads") == read_count > 0
 
 
 def test_a_list_may_take_any_time_while_its_bytes_come(server, page):
