@@ -198,6 +198,21 @@ async def test_an_operators_consent_frees_the_old_copy_once(node, tmp_path, is_l
 
 
 @virtual
+async def test_an_old_copy_without_a_record_yields_to_the_disk_that_has_come_back(
+    node, tmp_path
+):
+    snapshot = await move_away(node, tmp_path)
+    await receive(node, BACK, AWAY, (AWAY, FIRST))
+    lose_record(node, FIRST)
+    restore(node, snapshot)
+    await asyncio.sleep(8)
+    assert (node.status(FIRST), writers(node, FIRST)) == ("failed", [FIRST])
+
+    await place(node, NEW, FIRST)
+    assert writers(node, NEW) == [BACK, NEW]
+
+
+@virtual
 async def test_an_operators_consent_outlasts_the_agent(node, tmp_path):
     snapshot = await move_away(node, tmp_path)
     lose_record(node, FIRST)
@@ -205,6 +220,7 @@ async def test_an_operators_consent_outlasts_the_agent(node, tmp_path):
     restore(node, snapshot)
     await asyncio.sleep(3)
     assert node.status(FIRST) == "running"
+    assert [one.name for one in (tmp_path / FIRST).iterdir()] == ["web"]
 
     lose_record(node, FIRST)
     await asyncio.sleep(3)

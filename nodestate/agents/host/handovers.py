@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgspec
+import structlog
 from msgspec.structs import replace
 
 from nodestate.agents.host.allocation import HostAllocation
@@ -24,12 +25,15 @@ from nodestate.agents.host.machine import Folders
 from nodestate.agents.host.recorder import SAVE_S_MAX
 from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.agents.host.tree import Tree
+from nodestate.errors import system_reason
 from nodestate.system.portable import sync_directory, writing_whole
 
 TAKER_FILE: Final = "handed-over.json"
 TAKER_BYTES_MAX: Final = 64 << 10
 CONSENT_FILE: Final = "use-this-copy"
 """An operator makes this file in an allocation's directory to undo its handover."""
+
+log = structlog.get_logger()
 
 
 class Heirs(NamedTuple):
@@ -59,6 +63,7 @@ class Handovers:
         self._allocations = allocations
         self._folders = folders
         self._in_files: dict[str, Taker] = {}
+        """What each directory's `TAKER_FILE` says, or would say if it could be written."""
         self._saves: set[asyncio.Task[None]] = set()
 
     def load(self) -> None:
@@ -120,7 +125,7 @@ class Handovers:
             taker = Taker(id=heirs.ids[0], node_name=heirs.node_name)
         saves = []
         for id_ in ids:
-            if self.taker_of(id_) != taker:
+            if self._in_files.get(id_) != taker:
                 self._in_files.pop(id_, None)
                 self._in_files |= {id_: taker} if taker else {}
                 saves.append(asyncio.create_task(WRITERS.finish(self._write, id_)))
@@ -135,10 +140,14 @@ class Handovers:
 
     def _write(self, id_: str) -> None:
         path = self._folders.root / id_ / TAKER_FILE
-        with suppress(OSError):  # the record still has the taker
+        try:
             if (taker := self._in_files.get(id_)) is None:
                 path.unlink()
                 sync_directory(path.parent)
             elif not self._folders.is_empty(id_):
                 with writing_whole(path, 0o644) as file:
                     file.write(msgspec.json.encode(taker))
+        except FileNotFoundError:
+            pass  # the directory is removed, or the operator has replaced it
+        except OSError as error:
+            log.warning("taker not saved", allocation=id_, error=system_reason(error))

@@ -685,7 +685,9 @@ class HostAgent:
                 break
             await asyncio.wait(writers, timeout=RETRY_S)
         await self._collector.until_removed(own.id)
-        latest_id = lineage.latest([*sources, own.id])
+        # An allocation that has lost its record may be back on the copy that it has handed over.
+        is_old = self._collector.handovers.taker_of(own.id)
+        latest_id = own.id if is_old else lineage.latest([*sources, own.id])
         for id_ in await self._collector.usable(sources, latest_id):
             if id_ not in self._running or self.allocations[id_].is_over:
                 await self._machine.folders.inherit(own.id, id_, own.task_names)
