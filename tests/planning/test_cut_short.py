@@ -212,6 +212,16 @@ def test_work_that_reaches_its_time_limit_while_it_waits_for_room_does_not_run_a
     assert site.add(roomy(2)).register(site.wanted).lead().live() == []
 
 
+def test_drained_work_that_has_succeeded_stays_done_when_its_poststop_task_fails():
+    site = drained()
+    states = ending(FINISHED)["task_states"]
+    states["poststop"] = TaskState(state="dead", failed=True)
+
+    site.report(site.old, client_status="failed", task_states=states).lead()
+
+    assert not site.add(roomy(7)).lead().live()
+
+
 def test_an_original_that_finishes_stops_the_last_of_a_chain_of_replacements():
     site = drained(spare=True)
     site.add(roomy(3)).drain(2, -1).lead()
