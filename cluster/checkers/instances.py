@@ -185,7 +185,7 @@ class InstanceJudge:
         """If a reconnect has stopped the allocation, note whether a copy of it has won.
 
         A copy is another allocation of the same instance. The winner was live before the log entry
-        and has not lost too, or has finished the same version of the work.
+        and has not lost too, or has finished the same or a later version of the work.
         """
         one, reason = life.record, StopReason.RECONNECTED
         if old.was_stopped_for(reason) or not one.was_stopped_for(reason):
@@ -194,8 +194,11 @@ class InstanceJudge:
             other = self._state.allocations.get(copy.record.id)
             if other is None or other.was_stopped_for(reason):
                 continue
-            has_finished = other.version_key == one.version_key and self._is_over(copy)
-            if other.id in live_ids or has_finished:
+            is_as_new = (
+                other.job_create_index == one.job_create_index
+                and other.job_version >= one.job_version
+            )
+            if other.id in live_ids or (is_as_new and self._is_over(copy)):
                 life.has_lost_to_copy = True
 
     def _note_takeovers(self) -> None:
