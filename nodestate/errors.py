@@ -31,10 +31,11 @@ def drop_tracebacks(error: BaseException | None) -> None:
     """Drop the tracebacks of a handled error, and of the errors that led to it.
 
     An object that stores an error is in a reference cycle with the frames of the traceback.
+    The links between the errors are cut too, since they can form a ring when memory runs out.
     """
     while error is not None:
         error.__traceback__ = None
-        error = error.__context__
+        error.__context__, error = None, error.__context__
 
 
 def listening_reason(error: OSError) -> str:
