@@ -186,7 +186,9 @@ class VariableClients:
             retries_left = LAST_RETRIES
             for path in self.paths:
                 read = partial(self.ask, server, VariableVerb.READ, path, is_last=True)
-                while await read() in UNANSWERED and retries_left:
+                while await read() in UNANSWERED:
+                    if not retries_left:
+                        return  # this read fails the run; each other one would wait as long
                     retries_left -= 1
                     await asyncio.sleep(LAST_RETRY_S)
 

@@ -19,6 +19,8 @@ from cluster.history import (
     VariableCall,
     VariableVerb,
 )
+from cluster.workload.variables import LAST_RETRIES, VariableClients
+from nodestate.testing.simulated.loop import run
 
 
 def call(verb: VariableVerb, **fields) -> VariableCall:
@@ -129,3 +131,16 @@ def test_replaced_members_are_counted(failures, expected):
     history = History(run=Run(engine="real", replacements_min=2), replacements=done)
 
     assert [one.result for one in check_replacements(history)] == [expected]
+
+
+def test_the_last_reads_give_up_on_a_server_that_hangs():
+    calls = []
+
+    async def send(*_):
+        return Answer.UNKNOWN, 0, b""
+
+    clients = VariableClients(send, note=calls.append, now=int)
+    clients.paths = dict.fromkeys("abc")
+    run(clients.read_all(["server1"]))
+
+    assert [one.path for one in calls] == ["a"] * (LAST_RETRIES + 1)
