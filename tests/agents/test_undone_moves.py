@@ -213,6 +213,26 @@ async def test_an_old_copy_without_a_record_yields_to_the_disk_that_has_come_bac
 
 
 @virtual
+async def test_an_allocation_that_never_arrived_takes_the_disk_that_has_come_back(
+    node, tmp_path
+):
+    await run_first(node, tmp_path)
+    write(node, FIRST, b"first")
+    fields, disk = {"PreviousAllocation": FIRST}, {"Migrate": True}
+    node.add("service", task(), id_=SECOND, fields=fields, EphemeralDisk=disk)
+    snapshot = dict(node.cluster.allocations[node.id])
+    node.update(SECOND, desired_status="stop", client_status="lost")
+    await asyncio.sleep(3)
+    heirs = Heirs((AWAY,), "b")
+    await node.agent._collector.lend((FIRST, SECOND), ("web",), 0, 0, 0, heirs)
+    await receive(node, BACK, AWAY, (AWAY, SECOND, FIRST))
+    restore(node, snapshot)
+    await asyncio.sleep(8)
+
+    assert writers(node, SECOND) == [BACK, SECOND]
+
+
+@virtual
 async def test_an_operators_consent_outlasts_the_agent(node, tmp_path):
     snapshot = await move_away(node, tmp_path)
     lose_record(node, FIRST)

@@ -686,7 +686,8 @@ class HostAgent:
             await asyncio.wait(writers, timeout=RETRY_S)
         await self._collector.until_removed(own.id)
         # An allocation that has lost its record may be back on the copy that it has handed over.
-        is_old = self._collector.handovers.taker_of(own.id)
+        taker = self._collector.handovers.taker_of(own.id)
+        is_old = taker and not await READERS.run(self._machine.folders.is_empty, own.id)
         latest_id = own.id if is_old else lineage.latest([*sources, own.id])
         for id_ in await self._collector.usable(sources, latest_id):
             if id_ not in self._running or self.allocations[id_].is_over:
