@@ -188,7 +188,7 @@ class VariableClients:
                 read = partial(self.ask, server, VariableVerb.READ, path, is_last=True)
                 while await read() in UNANSWERED:
                     if not retries_left:
-                        return  # this read fails the run; each other one would wait as long
+                        return  # the run cannot hold, and each read would wait as long
                     retries_left -= 1
                     await asyncio.sleep(LAST_RETRY_S)
 
