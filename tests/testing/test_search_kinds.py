@@ -26,8 +26,9 @@ BUSY = "simulated-00000"
 JOB = 'job "web" {\ndatacenters = ["dc1"]\ntask "t" { driver = "exec" }\n}'
 TIMEOUT_S = 30
 GRACE_S = 0.4
-REPEATED = r"call of announce team is made \d+ times in place of 1"
-"""A lag misleads a daemon at every other read, however many it makes in that time."""
+REPEATED = r"call of announce team is made \d+ times in place of 1(; namespace team is missing)?"
+"""A lag misleads a daemon at every other read, however many it makes in that time. `Clock` may end
+the run during the lag, just after the daemon has deleted the namespace again."""
 MISSED = "call of announce team is missing; namespace team is missing"
 SHELL = r"""
 bug=$(cat "$BUG")
